@@ -52,11 +52,7 @@ fn append_as(format: u8, value: &impl Serialize, bytes: &mut Vec<u8>) {
         .expect("encoding these types into memory cannot fail");
 }
 
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    decode_borrowed(bytes)
-}
-
-pub fn decode_borrowed<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, String> {
+pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, String> {
     decode_as(FORMAT, bytes)
 }
 

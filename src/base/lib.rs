@@ -8,7 +8,7 @@
 //! | [`types`], [`encoding`] | revisions, keys and ids, and how stored values are encoded |
 //! | [`clock`], [`vfs`] | time, randomness and files |
 //! | [`memory`], [`metrics`] | the rules for a member's memory; counters |
-//! | [`blocking`], [`sync`], [`thread_safe`] | helpers for tasks |
+//! | [`blocking`], [`stream`], [`sync`], [`thread_safe`] | helpers for tasks |
 //! | [`mutant`], [`fuzz`], [`golden`], [`random`] | for tests: deliberate defects, damaged input, recorded bytes, seeds |
 
 pub mod blocking;
@@ -20,6 +20,7 @@ pub mod memory;
 pub mod metrics;
 pub mod mutant;
 pub mod random;
+pub mod stream;
 pub mod sync;
 pub mod thread_safe;
 pub mod types;

@@ -137,8 +137,7 @@ pub fn run(command: Command) -> ExitCode {
         Command::Elections(options) => run_single_threaded(locks::elections(options)),
         Command::Version(options) => run_single_threaded(version::run(options)),
         Command::Snapshot(options) => run_single_threaded(snapshot::run(options)),
-        Command::Restore(options) => restore::restore(options),
-        Command::Import(options) => restore::restore(options),
+        Command::Restore(options) | Command::Import(options) => restore::restore(options),
         Command::Demo(options) => run_single_threaded(demo::run(options)),
         Command::Compare(options) => run_single_threaded(compare::run(options)),
     }

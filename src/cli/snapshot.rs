@@ -111,17 +111,7 @@ impl SaveOptions {
     }
 }
 
-/// What was saved of a cluster.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct SavedCluster<'a> {
-    file: &'a str,
-    revision: i64,
-    total_key: usize,
-    leases: usize,
-}
-
-/// What was saved of a stopped member.
+/// What was saved.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Saved<'a> {
@@ -129,6 +119,14 @@ struct Saved<'a> {
     revision: i64,
     total_key: usize,
     leases: usize,
+    /// Only of a stopped member.
+    #[serde(flatten)]
+    log: Option<SavedLog>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SavedLog {
     applied_index: u64,
     term: u64,
     replayed_entries: u64,
@@ -297,22 +295,14 @@ async fn confirm(mut endpoints: Endpoints) {
 fn report(source: &Source, file: &str, is_json: bool) -> String {
     match *source {
         Source::Cluster(Totals { revision, keys, leases }, _) => match is_json {
-            true => json_line(&SavedCluster { file, revision, total_key: keys, leases }),
+            true => json_line(&Saved { file, revision, total_key: keys, leases, log: None }),
             false => format!("saved {file}: {keys} keys, {leases} leases, revision {revision}\n"),
         },
         Source::StoppedMember(data_dir, offline::Saved { summary, index, term, replayed }) => {
             let StateSummary { revision, keys, leases, .. } = summary;
             if is_json {
-                let (total_key, applied_index, replayed_entries) = (keys, index, replayed);
-                return json_line(&Saved {
-                    file,
-                    revision,
-                    total_key,
-                    leases,
-                    applied_index,
-                    term,
-                    replayed_entries,
-                });
+                let log = Some(SavedLog { applied_index: index, term, replayed_entries: replayed });
+                return json_line(&Saved { file, revision, total_key: keys, leases, log });
             }
             format!(
                 "saved the state in {} as {file}\n{keys} keys, {leases} leases, revision {revision}, up to entry \

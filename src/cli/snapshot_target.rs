@@ -17,8 +17,9 @@ use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
 
 use super::notice;
-use holdfast_backup::archive::{Archive, cluster_name};
+use holdfast_backup::archive::cluster_name;
 use holdfast_backup::scratch::{self, ScratchDir};
+use holdfast_backup::verify::origin;
 use holdfast_base::vfs::{OsVfs, Vfs};
 
 const DATED_PREFIX: &str = "holdfast-";
@@ -133,9 +134,9 @@ impl Target {
                 let file = names.find(|file| !file.exists()).expect("a directory is finite");
                 scratch.finish(&file)?;
                 let removed = keep.map_or(Ok(()), |keep| {
-                    let own = Archive::origin(&file).map_err(io::Error::other)?;
+                    let own = origin(&file).map_err(io::Error::other)?;
                     remove_old(&dir, &file, keep, |other| {
-                        other.is_file() && Archive::origin(other).is_ok_and(|it| it == own)
+                        other.is_file() && origin(other).is_ok_and(|it| it == own)
                     })
                 });
                 return Ok(Some((file, removed)));
@@ -153,8 +154,8 @@ fn set_aside_if_foreign(file: &Path, draft: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => return Ok(()),
     }
-    let own = Archive::origin(draft).map_err(io::Error::other)?;
-    let reason = match Archive::origin(file) {
+    let own = origin(draft).map_err(io::Error::other)?;
+    let reason = match origin(file) {
         Ok(origin) if origin == own => return Ok(()),
         Ok(_) => "is from another cluster, or from before a restore",
         Err(_) => "is not a readable snapshot",

@@ -54,7 +54,7 @@ pub struct Options {
 }
 
 /// The status of one member.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Row {
     name: String,
@@ -65,6 +65,12 @@ struct Row {
     holds_version: bool,
     /// Why the next member cannot be replaced yet. `None` if this member is ready.
     problem: Option<String>,
+}
+
+impl Row {
+    fn unready(endpoint: &str, why: &str) -> Row {
+        Row { endpoint: endpoint.to_owned(), problem: Some(why.to_owned()), ..Row::default() }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -110,30 +116,22 @@ async fn build_report(members: &[(String, Endpoints)], limit: Duration) -> Repor
     let responses = join_all(members.iter().map(|(_, member)| fetch_status(member, limit))).await;
     let applied = responses.iter().flatten().map(|it| it.status.raft_applied_index).max();
     let names = fetch_member_names(members, limit).await;
-    let rows =
-        members.iter().zip(&responses).map(
-            async |((endpoint, member), responses)| match responses {
-                Ok(responses) => {
-                    let problem =
-                        readiness_problem(member, responses, applied.unwrap_or(0), deadline).await;
-                    row(endpoint, responses, &names, problem)
-                }
-                Err(why) => unreachable_row(endpoint.clone(), why.clone()),
-            },
-        );
+    let rows = members.iter().zip(&responses).map(async |((endpoint, member), responses)| {
+        let responses = match responses {
+            Ok(responses) => responses,
+            Err(why) => return Row::unready(endpoint, why),
+        };
+        let problem = readiness_problem(member, responses, applied.unwrap_or(0), deadline).await;
+        row(endpoint, responses, &names, problem)
+    });
     let mut rows = join_all(rows).await;
     let queried_ids: Vec<u64> =
         responses.iter().flatten().map(|it| member_id(&it.status)).collect();
     let missing = names.iter().filter(|(id, _)| !queried_ids.contains(id));
     // If an endpoint did not answer, it may belong to the missing member.
     if responses.iter().all(Result::is_ok) {
-        rows.extend(missing.map(|(_, name)| Row {
-            name: name.clone(),
-            ..unreachable_row(
-                "-".to_owned(),
-                "not asked: add its client URL to --endpoints".to_owned(),
-            )
-        }));
+        let unasked = Row::unready("-", "not asked: add its client URL to --endpoints");
+        rows.extend(missing.map(|(_, name)| Row { name: name.clone(), ..unasked.clone() }));
     }
     // Members that lag behind report an older version.
     let cluster = responses.iter().flatten().filter_map(|it| it.support.as_ref());
@@ -240,18 +238,6 @@ fn row(
     }
 }
 
-fn unreachable_row(endpoint: String, why: String) -> Row {
-    Row {
-        name: String::new(),
-        endpoint,
-        release: None,
-        supported_version: None,
-        is_leader: false,
-        holds_version: false,
-        problem: Some(why),
-    }
-}
-
 fn table(report: &Report) -> String {
     let Report { release, supported_version, .. } = report;
     let mut text = format!("holdfast {release}, supports cluster version {supported_version}\n");
@@ -299,9 +285,9 @@ mod tests {
             is_leader: true,
             holds_version: true,
             problem: None,
-            ..unreachable_row("127.0.0.1:1".to_owned(), String::new())
+            ..Row::unready("127.0.0.1:1", "")
         };
-        let silent = unreachable_row("127.0.0.1:2".to_owned(), "connection refused".to_owned());
+        let silent = Row::unready("127.0.0.1:2", "connection refused");
         let report = Report {
             release: "0.2.0".to_owned(),
             supported_version: 1,

@@ -7,6 +7,7 @@ use holdfast_base::types::text::escaped;
 use holdfast_base::types::{CHANGE, KeyRange, MemberId};
 use holdfast_grpc::connection::Connection;
 use holdfast_node::Caller;
+use holdfast_node::{Applied, Node};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{AuthChange, PermissionKind};
 
@@ -81,6 +82,19 @@ impl Drop for Audit {
             "{doubt}{done}"
         );
     }
+}
+
+/// Proposes a change of users or roles for `caller`, and logs it.
+pub async fn change_auth(
+    node: &Node,
+    caller: Caller,
+    extensions: &Extensions,
+    change: AuthChange,
+) -> Result<Applied, Failure> {
+    let audit = Audit::begin(&caller, extensions, (&change).into());
+    let applied = node.logins.change_auth(caller, change).await;
+    audit.end(applied.as_ref().map(|_| true));
+    applied
 }
 
 impl From<&AuthChange> for Subject {

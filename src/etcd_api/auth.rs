@@ -9,29 +9,18 @@ use std::sync::Arc;
 use base64::engine::{Engine as _, general_purpose::STANDARD};
 use bytes::Bytes;
 use tonic::metadata::MetadataMap;
-use tonic::{Extensions, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use holdfast_base::types::KeyRange;
 use holdfast_messages::pb::authpb;
 use holdfast_messages::pb::etcdserverpb::auth_server::Auth;
-use holdfast_messages::pb::etcdserverpb::{
-    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
-    AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
-    AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
-    AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
-    AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest,
-    AuthStatusResponse, AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest,
-    AuthUserChangePasswordResponse, AuthUserDeleteRequest, AuthUserDeleteResponse,
-    AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserGrantRoleResponse,
-    AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
-    AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
-};
+use holdfast_messages::pb::etcdserverpb::{self as pb, ResponseHeader};
 use holdfast_node::{Caller, Node};
 use holdfast_state_machine::{
     AuthChange, AuthRejection, PasswordHash, Permission, PermissionKind, ROOT, Rejection,
 };
 
-use super::audit::Audit;
+use super::audit;
 use super::header;
 use holdfast_grpc::callers;
 use holdfast_grpc::connection::Connection;
@@ -50,18 +39,16 @@ impl AuthService {
         Ok(callers::caller(&self.node, metadata).await?)
     }
 
-    /// Proposes a change of users or roles on behalf of the caller that sent `metadata`.
-    async fn change(
+    /// Proposes the change that `change` makes of `request`, on behalf of its caller.
+    async fn change<T>(
         &self,
-        metadata: &MetadataMap,
-        extensions: &Extensions,
-        change: AuthChange,
+        request: Request<T>,
+        change: impl FnOnce(T) -> AuthChange,
     ) -> Result<Option<ResponseHeader>, Status> {
-        let caller = self.caller(metadata).await?;
-        let audit = Audit::begin(&caller, extensions, (&change).into());
-        let applied = self.node.logins.change_auth(caller, change).await;
-        audit.end(applied.as_ref().map(|_| true));
-        Ok(Some(header::at(&self.node, applied?.revision)))
+        let (metadata, extensions, request) = request.into_parts();
+        let caller = self.caller(&metadata).await?;
+        let applied = audit::change_auth(&self.node, caller, &extensions, change(request)).await?;
+        Ok(Some(header::at(&self.node, applied.revision)))
     }
 
     /// Returns the current tables and the caller.
@@ -149,72 +136,69 @@ fn root_permission() -> Permission {
 impl Auth for AuthService {
     async fn auth_enable(
         &self,
-        request: Request<AuthEnableRequest>,
-    ) -> Result<Response<AuthEnableResponse>, Status> {
-        let header =
-            self.change(request.metadata(), request.extensions(), AuthChange::Enable).await?;
-        Ok(Response::new(AuthEnableResponse { header }))
+        request: Request<pb::AuthEnableRequest>,
+    ) -> Result<Response<pb::AuthEnableResponse>, Status> {
+        let header = self.change(request, |_| AuthChange::Enable).await?;
+        Ok(Response::new(pb::AuthEnableResponse { header }))
     }
 
     async fn auth_disable(
         &self,
-        request: Request<AuthDisableRequest>,
-    ) -> Result<Response<AuthDisableResponse>, Status> {
-        let header =
-            self.change(request.metadata(), request.extensions(), AuthChange::Disable).await?;
-        Ok(Response::new(AuthDisableResponse { header }))
+        request: Request<pb::AuthDisableRequest>,
+    ) -> Result<Response<pb::AuthDisableResponse>, Status> {
+        let header = self.change(request, |_| AuthChange::Disable).await?;
+        Ok(Response::new(pb::AuthDisableResponse { header }))
     }
 
     /// As in etcd, this also answers callers without a login, so that clients can find out whether they need
     /// one. A user who is not an administrator gets no other information.
     async fn auth_status(
         &self,
-        request: Request<AuthStatusRequest>,
-    ) -> Result<Response<AuthStatusResponse>, Status> {
+        request: Request<pb::AuthStatusRequest>,
+    ) -> Result<Response<pb::AuthStatusResponse>, Status> {
         let (tables, caller) = self.tables(request.metadata()).await?;
         let enabled = tables.is_enabled();
         if caller.user().is_some() && caller.check_admin().is_err() {
-            return Ok(Response::new(AuthStatusResponse {
+            return Ok(Response::new(pb::AuthStatusResponse {
                 enabled,
-                ..AuthStatusResponse::default()
+                ..pb::AuthStatusResponse::default()
             }));
         }
         let (header, auth_revision) = (self.header(), tables.revision());
-        Ok(Response::new(AuthStatusResponse { header, enabled, auth_revision }))
+        Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
     }
 
     async fn authenticate(
         &self,
-        request: Request<AuthenticateRequest>,
-    ) -> Result<Response<AuthenticateResponse>, Status> {
-        let (_, extensions, AuthenticateRequest { name, password }) = request.into_parts();
+        request: Request<pb::AuthenticateRequest>,
+    ) -> Result<Response<pb::AuthenticateResponse>, Status> {
+        let (_, extensions, pb::AuthenticateRequest { name, password }) = request.into_parts();
         let client = Connection::from_extensions(&extensions).peer;
         let token = self.node.logins.log_in(client, &name, &password).await?;
-        Ok(Response::new(AuthenticateResponse { header: self.header(), token }))
+        Ok(Response::new(pb::AuthenticateResponse { header: self.header(), token }))
     }
 
     /// As in etcd, a hash in the request is ignored.
     async fn user_add(
         &self,
-        request: Request<AuthUserAddRequest>,
-    ) -> Result<Response<AuthUserAddResponse>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
+        request: Request<pb::AuthUserAddRequest>,
+    ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
         // Hashing is expensive, so check the permission first.
-        self.caller(&metadata).await?.check_admin()?;
-        let passwordless = request.options.is_some_and(|options| options.no_password);
-        let password_hash = match passwordless {
+        callers::admin(&self.node, request.metadata()).await?;
+        let pb::AuthUserAddRequest { password, options, .. } = request.get_ref();
+        let password_hash = match options.is_some_and(|options| options.no_password) {
             true => None,
-            false => Some(self.node.logins.hash_password(request.password).await?),
+            false => Some(self.node.logins.hash_password(password.clone()).await?),
         };
-        let add = AuthChange::UserAdd { name: request.name, password_hash };
-        let header = self.change(&metadata, &extensions, add).await?;
-        Ok(Response::new(AuthUserAddResponse { header }))
+        let header =
+            self.change(request, |it| AuthChange::UserAdd { name: it.name, password_hash }).await?;
+        Ok(Response::new(pb::AuthUserAddResponse { header }))
     }
 
     async fn user_get(
         &self,
-        request: Request<AuthUserGetRequest>,
-    ) -> Result<Response<AuthUserGetResponse>, Status> {
+        request: Request<pb::AuthUserGetRequest>,
+    ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
         let (tables, caller) = self.tables(request.metadata()).await?;
         let name = request.into_inner().name;
         if caller.user() != Some(name.as_str()) {
@@ -222,79 +206,76 @@ impl Auth for AuthService {
         }
         let user = tables.user(&name).ok_or_else(|| refused(AuthRejection::UserNotFound))?;
         let roles = user.roles.iter().cloned().collect();
-        Ok(Response::new(AuthUserGetResponse { header: self.header(), roles }))
+        Ok(Response::new(pb::AuthUserGetResponse { header: self.header(), roles }))
     }
 
     async fn user_list(
         &self,
-        request: Request<AuthUserListRequest>,
-    ) -> Result<Response<AuthUserListResponse>, Status> {
+        request: Request<pb::AuthUserListRequest>,
+    ) -> Result<Response<pb::AuthUserListResponse>, Status> {
         let tables = self.tables_for_admin(request.metadata()).await?;
         let users = tables.users().map(|(name, _)| name.to_owned()).collect();
-        Ok(Response::new(AuthUserListResponse { header: self.header(), users }))
+        Ok(Response::new(pb::AuthUserListResponse { header: self.header(), users }))
     }
 
     async fn user_delete(
         &self,
-        request: Request<AuthUserDeleteRequest>,
-    ) -> Result<Response<AuthUserDeleteResponse>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        let delete = AuthChange::UserDelete { name: request.name };
-        let header = self.change(&metadata, &extensions, delete).await?;
-        Ok(Response::new(AuthUserDeleteResponse { header }))
+        request: Request<pb::AuthUserDeleteRequest>,
+    ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
+        let header = self.change(request, |it| AuthChange::UserDelete { name: it.name }).await?;
+        Ok(Response::new(pb::AuthUserDeleteResponse { header }))
     }
 
     /// As in etcd, a hash in the request counts only without a password. Without either, the user cannot log in
     /// with a password.
     async fn user_change_password(
         &self,
-        request: Request<AuthUserChangePasswordRequest>,
-    ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        self.caller(&metadata).await?.check_admin()?;
-        let password_hash = match request.password.is_empty() {
-            true => given_hash(&request.hashed_password).ok_or_else(status::malformed_hash)?,
-            false => self.node.logins.hash_password(request.password).await?,
+        request: Request<pb::AuthUserChangePasswordRequest>,
+    ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
+        callers::admin(&self.node, request.metadata()).await?;
+        let pb::AuthUserChangePasswordRequest { password, hashed_password, .. } = request.get_ref();
+        let password_hash = match password.is_empty() {
+            true => given_hash(hashed_password).ok_or_else(status::malformed_hash)?,
+            false => self.node.logins.hash_password(password.clone()).await?,
         };
-        let change = AuthChange::UserChangePassword { name: request.name, password_hash };
-        let header = self.change(&metadata, &extensions, change).await?;
-        Ok(Response::new(AuthUserChangePasswordResponse { header }))
+        let header = self
+            .change(request, |it| AuthChange::UserChangePassword { name: it.name, password_hash })
+            .await?;
+        Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
     }
 
     async fn user_grant_role(
         &self,
-        request: Request<AuthUserGrantRoleRequest>,
-    ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        let grant = AuthChange::UserGrantRole { user: request.user, role: request.role };
-        let header = self.change(&metadata, &extensions, grant).await?;
-        Ok(Response::new(AuthUserGrantRoleResponse { header }))
+        request: Request<pb::AuthUserGrantRoleRequest>,
+    ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
+        let header = self
+            .change(request, |it| AuthChange::UserGrantRole { user: it.user, role: it.role })
+            .await?;
+        Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
     }
 
     async fn user_revoke_role(
         &self,
-        request: Request<AuthUserRevokeRoleRequest>,
-    ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        let revoke = AuthChange::UserRevokeRole { user: request.name, role: request.role };
-        let header = self.change(&metadata, &extensions, revoke).await?;
-        Ok(Response::new(AuthUserRevokeRoleResponse { header }))
+        request: Request<pb::AuthUserRevokeRoleRequest>,
+    ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
+        let header = self
+            .change(request, |it| AuthChange::UserRevokeRole { user: it.name, role: it.role })
+            .await?;
+        Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
     }
 
     async fn role_add(
         &self,
-        request: Request<AuthRoleAddRequest>,
-    ) -> Result<Response<AuthRoleAddResponse>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        let header =
-            self.change(&metadata, &extensions, AuthChange::RoleAdd { name: request.name }).await?;
-        Ok(Response::new(AuthRoleAddResponse { header }))
+        request: Request<pb::AuthRoleAddRequest>,
+    ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
+        let header = self.change(request, |it| AuthChange::RoleAdd { name: it.name }).await?;
+        Ok(Response::new(pb::AuthRoleAddResponse { header }))
     }
 
     async fn role_get(
         &self,
-        request: Request<AuthRoleGetRequest>,
-    ) -> Result<Response<AuthRoleGetResponse>, Status> {
+        request: Request<pb::AuthRoleGetRequest>,
+    ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
         let (tables, caller) = self.tables(request.metadata()).await?;
         let name = request.into_inner().role;
         let calling_user = caller.user().and_then(|user| tables.user(user));
@@ -306,50 +287,47 @@ impl Auth for AuthService {
             ROOT => vec![permission_response(&root_permission())],
             _ => role.permissions().iter().map(permission_response).collect(),
         };
-        Ok(Response::new(AuthRoleGetResponse { header: self.header(), perm }))
+        Ok(Response::new(pb::AuthRoleGetResponse { header: self.header(), perm }))
     }
 
     async fn role_list(
         &self,
-        request: Request<AuthRoleListRequest>,
-    ) -> Result<Response<AuthRoleListResponse>, Status> {
+        request: Request<pb::AuthRoleListRequest>,
+    ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
         let tables = self.tables_for_admin(request.metadata()).await?;
         let roles = tables.roles().map(|(name, _)| name.to_owned()).collect();
-        Ok(Response::new(AuthRoleListResponse { header: self.header(), roles }))
+        Ok(Response::new(pb::AuthRoleListResponse { header: self.header(), roles }))
     }
 
     async fn role_delete(
         &self,
-        request: Request<AuthRoleDeleteRequest>,
-    ) -> Result<Response<AuthRoleDeleteResponse>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        let header = self
-            .change(&metadata, &extensions, AuthChange::RoleDelete { name: request.role })
-            .await?;
-        Ok(Response::new(AuthRoleDeleteResponse { header }))
+        request: Request<pb::AuthRoleDeleteRequest>,
+    ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
+        let header = self.change(request, |it| AuthChange::RoleDelete { name: it.role }).await?;
+        Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
     }
 
     async fn role_grant_permission(
         &self,
-        request: Request<AuthRoleGrantPermissionRequest>,
-    ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        self.caller(&metadata).await?.check_admin()?;
-        let permission = permission(request.perm)?;
-        let grant = AuthChange::RoleGrantPermission { role: request.name, permission };
-        let header = self.change(&metadata, &extensions, grant).await?;
-        Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
+        request: Request<pb::AuthRoleGrantPermissionRequest>,
+    ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
+        callers::admin(&self.node, request.metadata()).await?;
+        let permission = permission(request.get_ref().perm.clone())?;
+        let header = self
+            .change(request, |it| AuthChange::RoleGrantPermission { role: it.name, permission })
+            .await?;
+        Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
     }
 
     async fn role_revoke_permission(
         &self,
-        request: Request<AuthRoleRevokePermissionRequest>,
-    ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        let range = owned_range(&request.key, &request.range_end);
-        let revoke = AuthChange::RoleRevokePermission { role: request.role, range };
-        let header = self.change(&metadata, &extensions, revoke).await?;
-        Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
+        request: Request<pb::AuthRoleRevokePermissionRequest>,
+    ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
+        let range = owned_range(&request.get_ref().key, &request.get_ref().range_end);
+        let header = self
+            .change(request, |it| AuthChange::RoleRevokePermission { role: it.role, range })
+            .await?;
+        Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
     }
 }
 

@@ -20,13 +20,14 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
+use holdfast_base::sync::locked;
 use holdfast_base::types::KeyRange;
 use holdfast_mvcc::{Txn, TxnOp};
 
@@ -146,7 +147,7 @@ impl Contention {
     }
 
     fn locked(&self) -> MutexGuard<'_, HashMap<Bytes, ContestedKey>> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.keys)
     }
 }
 
@@ -169,7 +170,7 @@ impl GuardedWrite<'_> {
 }
 
 fn end(turn: &Turn) -> Option<OwnedMutexGuard<()>> {
-    turn.lock().unwrap_or_else(PoisonError::into_inner).take()
+    locked(&turn).take()
 }
 
 /// The key of a compare-and-swap transaction. `None` if `txn` has a failure branch: that branch usually reads the

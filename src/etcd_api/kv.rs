@@ -31,25 +31,19 @@ use super::contention::Contention;
 use super::{convert, fence, header, range_stream, writes};
 use crate::timings::Timings;
 use holdfast_grpc::connection::{Connection, call_memory};
-use holdfast_grpc::large::{self, AnswerSize, BlockingPool};
+use holdfast_grpc::large::{self, AnswerSize};
 use holdfast_grpc::{callers, status};
 
 pub struct KvService {
     node: Arc<Node>,
     timings: Arc<Timings>,
-    pool: BlockingPool,
     contention: Contention,
 }
 
 impl KvService {
     /// Must be wrapped in a [`crate::api::grpc::gate::Gate`], which inserts large responses.
     pub fn new(node: Arc<Node>, timings: Arc<Timings>) -> KvService {
-        KvService {
-            node,
-            timings,
-            pool: BlockingPool::default(),
-            contention: Contention::default(),
-        }
+        KvService { node, timings, contention: Contention::default() }
     }
 }
 
@@ -88,7 +82,7 @@ impl Kv for KvService {
         let caller = callers::caller(&self.node, &metadata).await?;
         caller.access()?.range(Right::Read, &range.range)?;
         let started_at = self.timings.now();
-        let read = self.pool.read(self.node.replica.view(), usize::MAX, range, View::range_within);
+        let read = large::read(self.node.replica.view(), usize::MAX, range, View::range_within);
         let read = read.await;
         self.timings.ranges.observe(self.timings.since(started_at), read.is_ok());
         let (reply, revision) = read?;
@@ -96,7 +90,7 @@ impl Kv for KvService {
         let header = header::at(&self.node, revision);
         let size = AnswerSize::of(&reply.records, reply.keys_only);
         size.reserve(&call_memory(&extensions)).await?;
-        self.pool.respond(size.is_small(), move || convert::range_response(&reply, header)).await
+        large::respond(size.is_small(), move || convert::range_response(&reply, header)).await
     }
 
     type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
@@ -117,16 +111,15 @@ impl Kv for KvService {
         let header = move |revision| header::at(&node, revision);
         // As in Range, a target without an order still sorts, which requires reading all pairs.
         if range.target != SortTarget::Key && !range.count_only {
-            let read = self.pool.read(view, usize::MAX, range, View::range_within);
+            let read = large::read(view, usize::MAX, range, View::range_within);
             let (reply, revision) = read.await?;
             self.node.logins.check_auth_unchanged(&caller)?;
             return Ok(Response::new(
-                range_stream::sorted_within(memory, reply, revision, header).boxed(),
+                range_stream::sorted(memory, reply, revision, header).boxed(),
             ));
         }
         self.node.logins.check_auth_unchanged(&caller)?;
-        let responses =
-            range_stream::responses_within(memory, view, range, self.pool.clone(), header);
+        let responses = range_stream::responses(memory, view, range, header);
         Ok(Response::new(responses.boxed()))
     }
 
@@ -171,7 +164,7 @@ impl Kv for KvService {
             caller.check_reads(&txn)?;
             let view = self.node.replica.view();
             let max = view.max_txn_steps();
-            let read = self.pool.read(view, max, txn, View::read_txn_within);
+            let read = large::read(view, max, txn, View::read_txn_within);
             let (reply, revision) = read.await?;
             self.node.logins.check_auth_unchanged(&caller)?;
             let size = AnswerSize::of_txn(&reply);
@@ -262,9 +255,8 @@ impl KvService {
         let header = header::at(&self.node, revision);
         let size = AnswerSize::of(&reply.prev, false);
         size.reserve_after_write(&call_memory(&extensions)).await?;
-        let response = self
-            .pool
-            .respond(size.is_small(), move || convert::delete_range_response(&reply, header));
+        let response =
+            large::respond(size.is_small(), move || convert::delete_range_response(&reply, header));
         Ok(fence::confirm(fence_count, response.await?))
     }
 
@@ -301,7 +293,7 @@ impl KvService {
             std::iter::successors(Some(MAX_INLINE_STEPS.min(max)), more)
                 .find_map(|steps| Some(view.check_txn_cost(steps, txn)?.map(|()| steps)))
         };
-        let (steps, _) = self.pool.read(view, max, txn.clone(), estimate_cost).await?;
+        let (steps, _) = large::read(view, max, txn.clone(), estimate_cost).await?;
         if steps > MAX_INLINE_STEPS {
             // Boxed to keep the futures of other transactions small.
             Box::pin(memory.reserve_work(steps * large::KEPT_PAIR_BYTES)).await?;
@@ -316,6 +308,6 @@ impl KvService {
         revision: i64,
     ) -> Result<Response<TxnResponse>, Status> {
         let header = header::at(&self.node, revision);
-        self.pool.respond(size.is_small(), move || convert::txn_response(&reply, header)).await
+        large::respond(size.is_small(), move || convert::txn_response(&reply, header)).await
     }
 }

@@ -19,7 +19,7 @@ use holdfast_state_machine::{Command, EndingCall, Rejection, Reply, Right};
 use super::keep_alive::{self, KeepAlives};
 use super::{convert, header};
 use holdfast_grpc::connection::{Connection, call_memory};
-use holdfast_grpc::large::{AnswerSize, BlockingPool};
+use holdfast_grpc::large::{self, AnswerSize};
 use holdfast_grpc::{callers, status};
 
 /// How many random ids are tried before a grant fails. A second attempt is hardly ever necessary.
@@ -34,12 +34,11 @@ pub const READABLE_ONLY: &str = "holdfast-readable-only";
 
 pub struct LeaseService {
     node: Arc<Node>,
-    pool: BlockingPool,
 }
 
 impl LeaseService {
     pub fn new(node: Arc<Node>) -> LeaseService {
-        LeaseService { node, pool: BlockingPool::default() }
+        LeaseService { node }
     }
 }
 
@@ -110,7 +109,7 @@ impl Lease for LeaseService {
         let header = header::current(&self.node);
         let is_small = keys.len() <= ITEMS_PER_STEP;
         let response = move || convert::lease_time_to_live_response(request.id, info, header);
-        self.pool.respond(is_small, response).await
+        large::respond(is_small, response).await
     }
 
     async fn lease_leases(
@@ -136,7 +135,7 @@ impl Lease for LeaseService {
             header,
             leases: leases.into_iter().map(|lease| LeaseStatus { id: lease.0 }).collect(),
         };
-        self.pool.respond(is_small, response).await
+        large::respond(is_small, response).await
     }
 }
 

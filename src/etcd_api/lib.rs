@@ -26,7 +26,7 @@ pub mod kv;
 pub mod lease;
 pub mod maintenance;
 mod packed_events;
-pub mod range_stream;
+mod range_stream;
 pub mod send_times;
 pub mod timings;
 pub mod version;

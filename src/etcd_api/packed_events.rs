@@ -1,10 +1,11 @@
 //! A cache of encoded events, shared by all watch streams of a member.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 
 use super::convert::key_value;
+use holdfast_base::sync::locked;
 use holdfast_base::types::Revision;
 use holdfast_messages::pb::{mvccpb, pack};
 use holdfast_mvcc::Event;
@@ -37,7 +38,7 @@ impl Default for PackedEvents {
 impl PackedEvents {
     /// Encodes each of `events` as a field of a response.
     pub fn pack(&self, events: &[Event]) -> Vec<Bytes> {
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = locked(&self.cached);
         events.iter().map(|event| pack_one(&mut cached, event)).collect()
     }
 }

@@ -15,54 +15,32 @@ use holdfast_mvcc::{PAGE_BYTES, Page, Pages, PagesEnd, Range, RangeReply, View};
 
 use super::convert;
 use holdfast_fairness::budget::CallMemory;
-use holdfast_grpc::large::{AnswerSize, BlockingPool, KEPT_PAIR_BYTES};
+use holdfast_grpc::large::{self, AnswerSize, KEPT_PAIR_BYTES};
 
 /// Streams the result of `query` from `view`. [`convert::range_stream`] must have checked the query. Expensive
-/// pages are read in `pool`. `header` must show the revision of the view.
-pub fn responses(
-    view: View,
-    query: Range,
-    pool: BlockingPool,
-    header: impl Fn(i64) -> ResponseHeader + Send + 'static,
-) -> impl Stream<Item = Result<RangeStreamResponse, Status>> + Send + 'static {
-    responses_within(CallMemory::default(), view, query, pool, header)
-}
-
-/// As [`responses`]. Each page waits for `memory` before it is converted.
-pub(crate) fn responses_within(
+/// pages are read in the pool. `header` must show the revision of the view. Each page waits for `memory` before it is converted.
+pub(crate) fn responses(
     memory: CallMemory,
     view: View,
     query: Range,
-    pool: BlockingPool,
     header: impl Fn(i64) -> ResponseHeader + Send + 'static,
 ) -> impl Stream<Item = Result<RangeStreamResponse, Status>> + Send + 'static {
     let keys_only = query.keys_only;
     let pages = Pages::new(view, query);
-    stream::try_unfold(
-        (pages, pool, memory, header),
-        move |(pages, pool, memory, header)| async move {
-            // Let other calls on the same thread run between two pages, however fast the client reads.
-            tokio::task::yield_now().await;
-            let (page, pages) = pool.next_page(pages).await?;
-            let Some(page) = page else { return Ok(None) };
-            AnswerSize::of(&page.records, keys_only).reserve_in_stream(&memory).await?;
-            let response = convert::range_stream_response(&page, keys_only, &header);
-            Ok(Some((response, (pages, pool, memory, header))))
-        },
-    )
+    stream::try_unfold((pages, memory, header), move |(pages, memory, header)| async move {
+        // Let other calls on the same thread run between two pages, however fast the client reads.
+        tokio::task::yield_now().await;
+        let (page, pages) = large::next_page(pages).await?;
+        let Some(page) = page else { return Ok(None) };
+        AnswerSize::of(&page.records, keys_only).reserve_in_stream(&memory).await?;
+        let response = convert::range_stream_response(&page, keys_only, &header);
+        Ok(Some((response, (pages, memory, header))))
+    })
 }
 
 /// Streams an already computed `reply` in pages of [`PAGE_BYTES`]. For results that are not sorted by key.
-pub fn sorted(
-    reply: RangeReply,
-    revision: i64,
-    header: impl Fn(i64) -> ResponseHeader + Send + 'static,
-) -> impl Stream<Item = Result<RangeStreamResponse, Status>> + Send + 'static {
-    sorted_within(CallMemory::default(), reply, revision, header)
-}
-
-/// As [`sorted`]. The reply is charged to `memory`, and each page waits for it.
-pub(crate) fn sorted_within(
+/// The reply is charged to `memory`, and each page waits for it.
+pub(crate) fn sorted(
     memory: CallMemory,
     reply: RangeReply,
     revision: i64,
@@ -211,7 +189,7 @@ mod tests {
             let header = |revision| ResponseHeader { revision, ..ResponseHeader::default() };
             let (made, ending) = (self.made.clone(), Ending(self.ended.clone()));
             let responses =
-                responses(view, query, BlockingPool::default(), header).inspect(move |_| {
+                responses(CallMemory::default(), view, query, header).inspect(move |_| {
                     let _held = &ending;
                     made.fetch_add(1, Ordering::SeqCst);
                 });
@@ -324,17 +302,19 @@ mod tests {
         let expected: Vec<Bytes> =
             reply.records.iter().map(|it| it.key().to_vec().into()).collect();
         let header = |revision| ResponseHeader { revision, ..ResponseHeader::default() };
-        let parts: Vec<RangeResponse> = sorted(reply, view.revision(), header)
-            .map(|part| part.unwrap().range_response.unwrap())
-            .collect()
-            .await;
+        let parts: Vec<RangeResponse> =
+            sorted(CallMemory::default(), reply, view.revision(), header)
+                .map(|part| part.unwrap().range_response.unwrap())
+                .collect()
+                .await;
         let keys: Vec<Bytes> =
             parts.iter().flat_map(|part| &part.kvs).map(|kv| kv.key.clone()).collect();
         assert_eq!(keys, expected);
         assert!(parts.iter().all(|part| part.kvs.len() <= 3));
         let ends: Vec<_> = parts.iter().filter(|part| part.header.is_some()).collect();
         assert_eq!((ends.len(), ends[0].count, parts.last()), (1, 9, Some(ends[0])));
-        let empty: Vec<_> = sorted(RangeReply::default(), 1, header).collect().await;
+        let empty: Vec<_> =
+            sorted(CallMemory::default(), RangeReply::default(), 1, header).collect().await;
         assert_eq!(empty.len(), 1);
     }
 

@@ -46,30 +46,14 @@ impl SendTimes {
     }
 
     pub fn write(&self, page: &mut Page) {
-        let histograms = [
-            (
-                "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
-                "Time to send watch events.",
-                &self.events,
-            ),
-            (
-                "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
-                "Time to send watch events, per event.",
-                &self.per_event,
-            ),
-            (
-                "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
-                "Time to send the response to a watch creation or cancellation.",
-                &self.control,
-            ),
-            (
-                "etcd_debugging_server_watch_send_loop_progress_duration_seconds",
-                "Time to send a watch progress notification.",
-                &self.progress,
-            ),
-        ];
-        for (name, help, histogram) in histograms {
-            page.histogram(name, help, histogram);
-        }
+        let name = "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds";
+        page.histogram(name, "Time to send watch events.", &self.events);
+        let name = "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds";
+        page.histogram(name, "Time to send watch events, per event.", &self.per_event);
+        let name = "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds";
+        let help = "Time to send the response to a watch creation or cancellation.";
+        page.histogram(name, help, &self.control);
+        let name = "etcd_debugging_server_watch_send_loop_progress_duration_seconds";
+        page.histogram(name, "Time to send a watch progress notification.", &self.progress);
     }
 }

@@ -44,27 +44,14 @@ impl Timings {
         let mut family =
             page.family(name, Kind::HISTOGRAM, "Time to read a range from this member's state.");
         family.attempts(&[], &self.ranges);
-        let histograms = [
-            ("etcd_mvcc_hash_duration_seconds", "Duration of Hash calls.", &self.hashes),
-            (
-                "etcd_mvcc_hash_rev_duration_seconds",
-                "Duration of HashKV calls.",
-                &self.hashes_by_revision,
-            ),
-            (
-                "etcd_disk_backend_snapshot_duration_seconds",
-                "Time to send a snapshot.",
-                &self.snapshots,
-            ),
-            (
-                "etcd_disk_backend_defrag_duration_seconds",
-                "Duration of Defragment calls.",
-                &self.defragmentations,
-            ),
-        ];
-        for (name, help, histogram) in histograms {
-            page.histogram(name, help, histogram);
-        }
+        let name = "etcd_mvcc_hash_duration_seconds";
+        page.histogram(name, "Duration of Hash calls.", &self.hashes);
+        let name = "etcd_mvcc_hash_rev_duration_seconds";
+        page.histogram(name, "Duration of HashKV calls.", &self.hashes_by_revision);
+        let name = "etcd_disk_backend_snapshot_duration_seconds";
+        page.histogram(name, "Time to send a snapshot.", &self.snapshots);
+        let name = "etcd_disk_backend_defrag_duration_seconds";
+        page.histogram(name, "Duration of Defragment calls.", &self.defragmentations);
         let help = "Defragment calls in progress.";
         page.gauge("etcd_disk_defrag_inflight", help, self.defragmenting.get());
     }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -21,6 +20,7 @@ use crate::packed_events::PackedEvents;
 use crate::send_times::{ResponseKind, SendTimes};
 use holdfast_base::types::KeyRange;
 use holdfast_fairness::budget::{CallMemory, Charge, SMALL_BYTES};
+use holdfast_grpc::callers;
 use holdfast_grpc::connection::call_memory;
 use holdfast_grpc::heartbeat::Heartbeat;
 use holdfast_grpc::poll_on_wake::PollOnWake;
@@ -58,9 +58,6 @@ const NO_WATCH: i64 = -1;
 /// Checks whether the caller with this metadata may watch this range. The error contains the reason.
 pub type Authorize = dyn Fn(&MetadataMap, &KeyRange) -> Result<(), Status> + Send + Sync;
 
-/// Waits until this member has applied the token in this metadata, or a timeout has passed.
-pub type WaitForToken = dyn Fn(&MetadataMap) -> BoxFuture<'static, ()> + Send + Sync;
-
 /// The gRPC service. Clones share their state.
 #[derive(Clone)]
 pub struct WatchService {
@@ -70,8 +67,8 @@ pub struct WatchService {
     pub header: Arc<dyn Fn(i64) -> ResponseHeader + Send + Sync>,
     /// Called once for each watch, at its creation.
     pub authorize: Arc<Authorize>,
-    /// Called once at the beginning of a stream.
-    pub wait_for_token: Arc<WaitForToken>,
+    /// With a node, a stream first waits for its token, and a watch is cancelled when its user loses the right to it.
+    pub node: Option<Arc<Node>>,
     /// Becomes true when the member begins to stop. Streams then end, and clients resume them on other members.
     pub stopping: watch::Receiver<bool>,
     pub max_request_bytes: usize,
@@ -92,39 +89,13 @@ impl Watch for WatchService {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Responses>, Status> {
-        self.call(request, None).await
-    }
-}
-
-/// The service of a member, which also cancels each watch whose user loses the right to it.
-pub struct GuardedWatchService {
-    pub service: WatchService,
-    pub node: Arc<Node>,
-}
-
-#[tonic::async_trait]
-impl Watch for GuardedWatchService {
-    type WatchStream = Responses;
-
-    async fn watch(
-        &self,
-        request: Request<Streaming<WatchRequest>>,
-    ) -> Result<Response<Responses>, Status> {
         // The caller is authenticated when it creates a watch.
-        let rights = StreamRights::new(self.node.clone(), &Caller::default());
-        self.service.call(request, Some(rights)).await
-    }
-}
-
-impl WatchService {
-    async fn call(
-        &self,
-        request: Request<Streaming<WatchRequest>>,
-        rights: Option<StreamRights>,
-    ) -> Result<Response<Responses>, Status> {
+        let rights = self.node.clone().map(|node| StreamRights::new(node, &Caller::default()));
         let heartbeat = Heartbeat::of(&request);
         let (metadata, extensions, requests) = request.into_parts();
-        (self.wait_for_token)(&metadata).await;
+        if let Some(node) = &self.node {
+            callers::wait_for_token(node, &metadata).await;
+        }
         let responses = self.serve_packed(metadata, requests, call_memory(&extensions), rights);
         let mut response = Response::new(heartbeat.add_to(responses));
         // The first watch has the id 0. With more watches, one write can cause thousands of small responses.
@@ -132,7 +103,9 @@ impl WatchService {
         response.extensions_mut().insert(SeparateFrames { until: has_further_watch });
         Ok(response)
     }
+}
 
+impl WatchService {
     /// Serves one call over any transport. The responses continue after `requests` has ended, until the caller
     /// drops them, a request is invalid, or the member stops.
     pub fn serve<S>(&self, metadata: MetadataMap, requests: S) -> Responses

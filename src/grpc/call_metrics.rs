@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 use super::client_versions::ClientVersions;
 use holdfast_base::clock::Clock;
 use holdfast_base::metrics::{Attempts, Buckets, Counter, Histogram, Kind, Page};
+use holdfast_messages::pb::schema::{self, METHODS};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RpcKind {
@@ -22,6 +23,14 @@ pub enum RpcKind {
 }
 
 impl RpcKind {
+    fn of(method: &schema::Method) -> RpcKind {
+        match (method.client_streaming, method.server_streaming) {
+            (true, _) => RpcKind::BidiStream,
+            (false, true) => RpcKind::ServerStream,
+            (false, false) => RpcKind::Unary,
+        }
+    }
+
     pub fn is_stream(self) -> bool {
         self != RpcKind::Unary
     }
@@ -35,142 +44,12 @@ impl RpcKind {
     }
 }
 
-/// Every method of every service on the client port, grouped by service.
-const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
-    (
-        "etcdserverpb.KV",
-        &[
-            ("Put", RpcKind::Unary),
-            ("Range", RpcKind::Unary),
-            ("Txn", RpcKind::Unary),
-            ("DeleteRange", RpcKind::Unary),
-            ("Compact", RpcKind::Unary),
-            ("RangeStream", RpcKind::ServerStream),
-        ],
-    ),
-    ("etcdserverpb.Watch", &[("Watch", RpcKind::BidiStream)]),
-    (
-        "etcdserverpb.Lease",
-        &[
-            ("LeaseKeepAlive", RpcKind::BidiStream),
-            ("LeaseGrant", RpcKind::Unary),
-            ("LeaseRevoke", RpcKind::Unary),
-            ("LeaseTimeToLive", RpcKind::Unary),
-            ("LeaseLeases", RpcKind::Unary),
-        ],
-    ),
-    ("v3lockpb.Lock", &[("Lock", RpcKind::Unary), ("Unlock", RpcKind::Unary)]),
-    (
-        "v3electionpb.Election",
-        &[
-            ("Campaign", RpcKind::Unary),
-            ("Proclaim", RpcKind::Unary),
-            ("Leader", RpcKind::Unary),
-            ("Observe", RpcKind::ServerStream),
-            ("Resign", RpcKind::Unary),
-        ],
-    ),
-    (
-        "etcdserverpb.Cluster",
-        &[
-            ("MemberList", RpcKind::Unary),
-            ("MemberAdd", RpcKind::Unary),
-            ("MemberRemove", RpcKind::Unary),
-            ("MemberUpdate", RpcKind::Unary),
-            ("MemberPromote", RpcKind::Unary),
-        ],
-    ),
-    (
-        "etcdserverpb.Maintenance",
-        &[
-            ("Status", RpcKind::Unary),
-            ("Alarm", RpcKind::Unary),
-            ("HashKV", RpcKind::Unary),
-            ("Hash", RpcKind::Unary),
-            ("Snapshot", RpcKind::ServerStream),
-            ("Defragment", RpcKind::Unary),
-            ("MoveLeader", RpcKind::Unary),
-            ("Downgrade", RpcKind::Unary),
-        ],
-    ),
-    (
-        "etcdserverpb.Auth",
-        &[
-            ("Authenticate", RpcKind::Unary),
-            ("AuthStatus", RpcKind::Unary),
-            ("AuthEnable", RpcKind::Unary),
-            ("AuthDisable", RpcKind::Unary),
-            ("UserAdd", RpcKind::Unary),
-            ("UserGet", RpcKind::Unary),
-            ("UserList", RpcKind::Unary),
-            ("UserDelete", RpcKind::Unary),
-            ("UserChangePassword", RpcKind::Unary),
-            ("UserGrantRole", RpcKind::Unary),
-            ("UserRevokeRole", RpcKind::Unary),
-            ("RoleAdd", RpcKind::Unary),
-            ("RoleGet", RpcKind::Unary),
-            ("RoleList", RpcKind::Unary),
-            ("RoleDelete", RpcKind::Unary),
-            ("RoleGrantPermission", RpcKind::Unary),
-            ("RoleRevokePermission", RpcKind::Unary),
-        ],
-    ),
-    (
-        "holdfast.v1.Locks",
-        &[
-            ("Acquire", RpcKind::Unary),
-            ("Release", RpcKind::Unary),
-            ("Session", RpcKind::BidiStream),
-            ("Check", RpcKind::Unary),
-            ("List", RpcKind::Unary),
-            ("Get", RpcKind::Unary),
-            ("Watch", RpcKind::ServerStream),
-            ("RequestRelease", RpcKind::Unary),
-            ("ForceRelease", RpcKind::Unary),
-        ],
-    ),
-    (
-        "holdfast.v1.Elections",
-        &[
-            ("Campaign", RpcKind::Unary),
-            ("Proclaim", RpcKind::Unary),
-            ("Resign", RpcKind::Unary),
-            ("Candidates", RpcKind::Unary),
-            ("Observe", RpcKind::ServerStream),
-        ],
-    ),
-    (
-        "holdfast.v1.Inspector",
-        &[("Survey", RpcKind::Unary), ("History", RpcKind::Unary), ("Rights", RpcKind::Unary)],
-    ),
-    (
-        "holdfast.v1.Journal",
-        &[("Recent", RpcKind::Unary), ("NoteExit", RpcKind::Unary), ("NoteBackup", RpcKind::Unary)],
-    ),
-    ("holdfast.v1.Monitor", &[("Health", RpcKind::Unary), ("Overview", RpcKind::Unary)]),
-    (
-        "holdfast.v1.Accounts",
-        &[
-            ("RotatePassword", RpcKind::Unary),
-            ("AllowBackups", RpcKind::Unary),
-            ("ListAccounts", RpcKind::Unary),
-        ],
-    ),
-    (
-        "holdfast.v1.Usage",
-        &[
-            ("Measure", RpcKind::Unary),
-            ("UserLeases", RpcKind::Unary),
-            ("RevokeLeases", RpcKind::Unary),
-        ],
-    ),
-    ("holdfast.v1.Jobs", &[("ListJobs", RpcKind::Unary)]),
-    ("holdfast.v1.Keys", &[("DeleteRange", RpcKind::Unary)]),
-    ("holdfast.v1.Losses", &[("Report", RpcKind::Unary), ("ReportCrash", RpcKind::Unary)]),
-    ("holdfast.v1.Upgrade", &[("Support", RpcKind::Unary)]),
-    ("grpc.health.v1.Health", &[("Check", RpcKind::Unary), ("Watch", RpcKind::ServerStream)]),
-    ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", RpcKind::BidiStream)]),
-    ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", RpcKind::BidiStream)]),
+/// The methods of the client port that are not in `proto/`.
+const STANDARD_METHODS: [(&str, &str, RpcKind); 4] = [
+    ("grpc.health.v1.Health", "Check", RpcKind::Unary),
+    ("grpc.health.v1.Health", "Watch", RpcKind::ServerStream),
+    ("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo", RpcKind::BidiStream),
+    ("grpc.reflection.v1alpha.ServerReflection", "ServerReflectionInfo", RpcKind::BidiStream),
 ];
 
 /// The status codes in numerical order, with Go's names.
@@ -242,10 +121,8 @@ pub struct CallMetrics {
 impl CallMetrics {
     /// If `extensive` is set, the duration of every call is measured too.
     pub fn new(clock: Arc<dyn Clock>, extensive: bool) -> CallMetrics {
-        let all = METHODS.iter().flat_map(|(service, methods)| {
-            methods.iter().map(move |(name, rpc_kind)| (*service, *name, *rpc_kind))
-        });
-        let methods = all.map(|(service, name, rpc_kind)| Method {
+        let declared = METHODS.iter().map(|it| (it.service, it.name, RpcKind::of(it)));
+        let methods = declared.chain(STANDARD_METHODS).map(|(service, name, rpc_kind)| Method {
             service,
             name,
             rpc_kind,
@@ -531,7 +408,7 @@ mod tests {
 
     fn handled(calls: &CallMetrics, code: &str) -> u64 {
         let code = CODES.iter().position(|known| *known == code).expect("a code");
-        calls.methods[calls.service("etcdserverpb.KV").start].handled[code].get()
+        calls.methods.iter().find(|it| it.name == "Put").expect("a method").handled[code].get()
     }
 
     /// Parses declarations such as `rpc Range(RangeRequest) returns (stream RangeResponse);` in all files.

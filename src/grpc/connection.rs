@@ -4,15 +4,12 @@
 //! it. The connection counts as closed when the stream is dropped, for whatever reason. The transport's
 //! keep-alive detects clients that have disappeared.
 
-use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_util::sync::CancellationToken;
@@ -111,13 +108,6 @@ pub struct Tracked<S = TcpStream> {
     backlog: Arc<Backlog>,
 }
 
-impl Tracked {
-    pub fn new(stream: TcpStream) -> Tracked {
-        let peer = stream.peer_addr().ok();
-        Tracked::from_peer(stream, peer)
-    }
-}
-
 impl<S> Tracked<S> {
     /// Wraps a stream of any type from `peer`.
     pub fn from_peer(stream: S, peer: Option<SocketAddr>) -> Tracked<S> {
@@ -180,43 +170,11 @@ impl<S> Tracked<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
-    }
+    holdfast_base::delegate_to_stream!(AsyncRead);
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Tracked<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffers: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, buffers)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
+    holdfast_base::delegate_to_stream!(AsyncWrite);
 }
 
 #[cfg(test)]
@@ -229,7 +187,8 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (client, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
         let client = client.unwrap();
-        let tracked = Tracked::new(accepted.unwrap().0);
+        let (stream, peer) = accepted.unwrap();
+        let tracked = Tracked::from_peer(stream, Some(peer));
         let mut extensions = http::Extensions::new();
         extensions.insert(tracked.connection());
         let connection = Connection::from_extensions(&extensions);

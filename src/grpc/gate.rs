@@ -35,10 +35,11 @@ use super::request_head::is_grpc;
 use super::request_memory::{RequestLimits, ReservedRequest, call_kind};
 use super::status::{self, Refusal};
 use super::{callers, dismissal, large};
-use crate::call_metrics::{Call, CallMetrics, MessageScanner, ReceiveCounter, grpc_code};
+use crate::call_metrics::{Call, CallMetrics, MessageScanner, grpc_code};
 use holdfast_fairness::budget::{CallKind, CallMemory, Exhausted};
 use holdfast_node::Node;
 use holdfast_raft::replica::Failure;
+use http_body_util::BodyExt;
 
 /// The metadata key with which a client requires a leader.
 static REQUIRES_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -176,7 +177,10 @@ where
         let (path, limits) = (request.uri().path_and_query().cloned(), self.state.limits);
         request.map(|body| match call {
             Some(call) => {
-                let body = CountedRequest { body, receive_counter: call.receive_counter() };
+                let mut counter = call.receive_counter();
+                let body = body.inspect_frame(move |frame| {
+                    counter.scan(frame.data_ref().map_or(&[], |data| data))
+                });
                 let is_stream = call.rpc_kind().is_stream();
                 Body::new(ReservedRequest::new(body, memory, path, limits, is_stream))
             }
@@ -345,39 +349,6 @@ fn is_ready(leader_loss: &mut Option<LeaderLoss>, context: &mut Context<'_>) -> 
     leader_loss.as_mut().is_some_and(|leader_loss| leader_loss.poll_unpin(context).is_ready())
 }
 
-/// A request body that counts its messages.
-struct CountedRequest {
-    body: Body,
-    receive_counter: ReceiveCounter,
-}
-
-impl http_body::Body for CountedRequest {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = self.get_mut();
-        let frame = ready!(Pin::new(&mut this.body).poll_frame(context));
-        if let Some(Ok(frame)) = &frame
-            && let Some(data) = frame.data_ref()
-        {
-            this.receive_counter.scan(data);
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
 /// A response body that counts its messages and records the final status.
 pub struct CountedResponse {
     body: Body,
@@ -413,10 +384,9 @@ impl http_body::Body for CountedResponse {
             let status = Status::from(Refusal::NoLeader);
             this.end(status.code());
             let mut trailers = HeaderMap::new();
-            return Poll::Ready(Some(match status.add_header(&mut trailers) {
-                Ok(()) => Ok(Frame::trailers(trailers)),
-                Err(unprintable) => Err(unprintable),
-            }));
+            return Poll::Ready(Some(
+                status.add_header(&mut trailers).map(|()| Frame::trailers(trailers)),
+            ));
         }
         let frame = ready!(Pin::new(&mut this.body).poll_frame(context));
         match &frame {

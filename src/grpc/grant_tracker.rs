@@ -20,11 +20,12 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_base::sync::locked;
 use http::{HeaderMap, HeaderValue};
 use tokio::time::Instant;
 
@@ -183,7 +184,7 @@ impl fmt::Debug for GrantTracker {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 }
 

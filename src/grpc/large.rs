@@ -5,6 +5,8 @@
 //! response on the runtime. So the pool returns an empty placeholder message, with the encoded bytes in an
 //! extension, and the gate swaps them in.
 //!
+//! The pool is the scheduler's threads for reading. Work waits for the turn of its client, or until its caller is cancelled.
+//!
 //! A transaction that writes runs on every member as part of the log, including its ranges. For these, only the
 //! encoding and the check of their cost run here.
 
@@ -40,81 +42,69 @@ pub const KEPT_PAIR_BYTES: usize = 2 * size_of::<Record>();
 /// The same for a key or an id in a list.
 const KEPT_ITEM_BYTES: usize = size_of::<bytes::Bytes>();
 
-/// The scheduler's threads for reading. Work waits for the turn of its client, or until its caller is cancelled.
-#[derive(Clone, Default)]
-pub struct BlockingPool(());
-
-impl BlockingPool {
-    /// Runs `read` for `query` on `view`. Returns its result and the revision. The second argument of `read`
-    /// limits the number of scanned keys, and `read` returns `None` if it needs more. It runs with a small
-    /// limit on the runtime first, and then with `max` in the pool.
-    ///
-    /// # Errors
-    ///
-    /// [`Refusal::RequestTooLarge`] if `read` needs more than `max`.
-    pub async fn read<Q: Send + 'static, R: Send + 'static>(
-        &self,
-        mut view: View,
-        max: usize,
-        query: Q,
-        read: fn(&View, usize, &Q) -> Option<Result<R, RevisionError>>,
-    ) -> Result<(R, i64), Status> {
-        if let Some(reply) = read(&view, MAX_INLINE_STEPS, &query) {
-            return Ok((reply.map_err(Rejection::from)?, view.revision()));
-        }
-        let work = move |cancelled: &Arc<AtomicBool>| {
-            view.cancel_on(cancelled.clone());
-            (read(&view, max, &query), view.revision())
-        };
-        let (reply, revision) = self.run(work).await?;
-        Ok((reply.ok_or(Refusal::RequestTooLarge)?.map_err(Rejection::from)?, revision))
+/// Runs `read` for `query` on `view`. Returns its result and the revision. The second argument of `read`
+/// limits the number of scanned keys, and `read` returns `None` if it needs more. It runs with a small
+/// limit on the runtime first, and then with `max` in the pool.
+///
+/// # Errors
+///
+/// [`Refusal::RequestTooLarge`] if `read` needs more than `max`.
+pub async fn read<Q: Send + 'static, R: Send + 'static>(
+    mut view: View,
+    max: usize,
+    query: Q,
+    read: fn(&View, usize, &Q) -> Option<Result<R, RevisionError>>,
+) -> Result<(R, i64), Status> {
+    if let Some(reply) = read(&view, MAX_INLINE_STEPS, &query) {
+        return Ok((reply.map_err(Rejection::from)?, view.revision()));
     }
+    let work = move |cancelled: &Arc<AtomicBool>| {
+        view.cancel_on(cancelled.clone());
+        (read(&view, max, &query), view.revision())
+    };
+    let (reply, revision) = run(work).await?;
+    Ok((reply.ok_or(Refusal::RequestTooLarge)?.map_err(Rejection::from)?, revision))
+}
 
-    /// Reads the next of `pages`, and returns it with the remaining ones.
-    pub async fn next_page(&self, mut pages: Pages) -> Result<(Option<Page>, Pages), Status> {
-        if let Some(page) = pages.next_page_within(MAX_INLINE_PAGE_STEPS) {
-            return Ok((page.map_err(Rejection::from)?, pages));
-        }
-        let work = move |cancelled: &Arc<AtomicBool>| {
-            pages.cancel_on(cancelled.clone());
-            (pages.next_page_within(usize::MAX), pages)
-        };
-        let (page, pages) = self.run(work).await?;
-        Ok((
-            page.expect("the read is neither cancelled nor out of steps")
-                .map_err(Rejection::from)?,
-            pages,
-        ))
+/// Reads the next of `pages`, and returns it with the remaining ones.
+pub async fn next_page(mut pages: Pages) -> Result<(Option<Page>, Pages), Status> {
+    if let Some(page) = pages.next_page_within(MAX_INLINE_PAGE_STEPS) {
+        return Ok((page.map_err(Rejection::from)?, pages));
     }
+    let work = move |cancelled: &Arc<AtomicBool>| {
+        pages.cancel_on(cancelled.clone());
+        (pages.next_page_within(usize::MAX), pages)
+    };
+    let (page, pages) = run(work).await?;
+    let page = page.expect("the read is neither cancelled nor out of steps");
+    Ok((page.map_err(Rejection::from)?, pages))
+}
 
-    /// Builds a response with `make` and encodes it: on the runtime if `inline` is set, otherwise in the pool.
-    pub async fn respond<M: Message + Default + 'static>(
-        &self,
-        inline: bool,
-        make: impl FnOnce() -> M + Send + 'static,
-    ) -> Result<Response<M>, Status> {
-        if inline {
-            return Ok(Response::new(make()));
-        }
-        let encoded = self.run(move |_| UnaryBody::encode(&make(), usize::MAX)).await?;
-        let encoded = encoded.map_err(status::too_large_to_send)?;
-        let mut response = Response::new(M::default());
-        response.extensions_mut().insert(encoded);
-        Ok(response)
+/// Builds a response with `make` and encodes it: on the runtime if `inline` is set, otherwise in the pool.
+pub async fn respond<M: Message + Default + 'static>(
+    inline: bool,
+    make: impl FnOnce() -> M + Send + 'static,
+) -> Result<Response<M>, Status> {
+    if inline {
+        return Ok(Response::new(make()));
     }
+    let encoded = run(move |_| UnaryBody::encode(&make(), usize::MAX)).await?;
+    let encoded = encoded.map_err(status::too_large_to_send)?;
+    let mut response = Response::new(M::default());
+    response.extensions_mut().insert(encoded);
+    Ok(response)
+}
 
-    /// Runs `work` on another thread. Its argument becomes true when the caller is dropped. The work occupies
-    /// its thread until it returns.
-    pub async fn run<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Arc<AtomicBool>) -> T + Send + 'static,
-    ) -> Result<T, Status> {
-        let mut guard = CancelOnDrop::default();
-        let cancelled = guard.cancelled.clone();
-        let done = fair::on_thread(Resource::Reading, move || work(&cancelled)).await;
-        guard.is_finished = true;
-        Ok(done.map_err(|_| Failure::Stopping)?)
-    }
+/// Runs `work` on another thread. Its argument becomes true when the caller is dropped. The work occupies
+/// its thread until it returns.
+pub async fn run<T: Send + 'static>(
+    work: impl FnOnce(&Arc<AtomicBool>) -> T + Send + 'static,
+) -> Result<T, Status> {
+    let mut guard = CancelOnDrop::default();
+    let cancelled = guard.cancelled.clone();
+    let done = fair::on_thread(Resource::Reading, move || work(&cancelled)).await;
+    guard.is_finished = true;
+    Ok(done.map_err(|_| Failure::Stopping)?)
 }
 
 /// Sets `cancelled` if it is dropped before the work has finished.
@@ -199,7 +189,7 @@ impl AnswerSize {
     }
 }
 
-/// Inserts the message that [`BlockingPool::respond`] has encoded into `response`, if there is one.
+/// Inserts the message that [`respond`] has encoded into `response`, if there is one.
 pub fn insert_encoded(mut response: http::Response<Body>) -> http::Response<Body> {
     match response.extensions_mut().remove::<UnaryBody>() {
         Some(body) => response.map(|_| Body::new(body)),
@@ -235,10 +225,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_abandoned_read_stops() {
-        let pool = BlockingPool::default();
         let store = Machine::new().store();
         let (started, mut starts) = unbounded_channel();
-        let abandoned = pool.read(store.view(), usize::MAX, started, endless);
+        let abandoned = read(store.view(), usize::MAX, started, endless);
         tokio::select! {
             _ = abandoned => panic!("the read never ends"),
             started = starts.recv() => started.expect("the read starts"),

@@ -15,10 +15,9 @@ use holdfast_raft::replica::Failure;
 use holdfast_raft::replica::disk_space::{DiskSpace, DiskState};
 use holdfast_state_machine::{Alarm, Rejection};
 
-pub use own::{LockRefusal, holdfast_status};
 pub use own::{
-    accounts_status, bad_revocation, bad_rotation, late_first_message, misread_json,
-    refused_password, session_status, too_many_lost_holds,
+    LockRefusal, accounts_status, bad_revocation, bad_rotation, holdfast_status,
+    late_first_message, misread_json, refused_password, session_status, too_many_lost_holds,
 };
 
 use holdfast_messages::reason::with_reason;
@@ -65,16 +64,8 @@ impl Refusal {
     pub fn on_learner_for(service: &str, headers: &http::HeaderMap) -> Refusal {
         match headers.get("client-api-version").map(|it| it.as_bytes()) {
             Some(b"3.4" | b"3.5") => Refusal::LearnerUnavailable,
-            _ => Refusal::on_learner(service),
-        }
-    }
-
-    /// The error for a call to `service` on a learner.
-    pub fn on_learner(service: &str) -> Refusal {
-        if service.starts_with("holdfast.") {
-            Refusal::LearnerUnavailable
-        } else {
-            Refusal::Learner
+            _ if service.starts_with("holdfast.") => Refusal::LearnerUnavailable,
+            _ => Refusal::Learner,
         }
     }
 }

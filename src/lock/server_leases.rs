@@ -5,13 +5,14 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::call::{Granted, RETRY_DELAY};
+use holdfast_base::sync::locked;
 use holdfast_base::sync::until_true;
 use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_grpc::connection::{Connection, Lifetime};
@@ -95,7 +96,7 @@ impl ServerLeases {
     }
 
     fn renewed(&self) -> MutexGuard<'_, HashMap<Bytes, Holder>> {
-        self.renewed.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.renewed)
     }
 }
 

@@ -12,11 +12,12 @@
 //! ```
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
 use holdfast_base::mutant;
+use holdfast_base::sync::locked;
 use holdfast_base::types::LeaseId;
 use holdfast_state_machine::Claim;
 
@@ -143,10 +144,6 @@ impl SharedClaim {
         let grants = &self.grants;
         self.stored.extract_if(.., |stored| !grants.contains_key(&stored.create_revision)).collect()
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Record, RecordParts};
-use holdfast_base::encoding::{decode_as, decode_borrowed, encode, encode_as};
+use holdfast_base::encoding::{decode, decode_as, encode, encode_as};
 use holdfast_base::types::{LeaseId, Revision};
 use holdfast_sled_store::RECORD_PREFIX;
 
@@ -54,7 +54,7 @@ pub fn decode_record(revision: Revision, bytes: &[u8]) -> Result<Record, String>
         let (key, role): (serde_bytes::ByteBuf, _) = decode_as(FORMAT_WITH_ROLE, bytes)?;
         return Ok(Record::tombstone_with(&key, revision, role));
     }
-    let stored: StoredRecord<'_> = decode_borrowed(bytes)?;
+    let stored: StoredRecord<'_> = decode(bytes)?;
     Ok(Record::new(RecordParts {
         key: stored.key,
         value: stored.value,

@@ -17,7 +17,7 @@
 mod replacement;
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -34,6 +34,7 @@ use super::{notices, wire};
 use holdfast_base::clock::Clock;
 use holdfast_base::metrics::{Counter, Gauge, return_unused_memory};
 use holdfast_base::mutant;
+use holdfast_base::sync::locked;
 use holdfast_base::types::MemberId;
 use holdfast_mvcc::Turnover;
 use holdfast_sled_store::{Batch, Engine, FlatBatch, StateDir, StateWriter};
@@ -167,8 +168,7 @@ impl Applier {
         timing: ApplyTiming,
     ) -> Applier {
         let (log_retention, memory_limit, unsent, stays_open) = Default::default();
-        let freed_at_bytes =
-            machine.lock().unwrap_or_else(PoisonError::into_inner).turnover().added_bytes;
+        let freed_at_bytes = locked(&machine).turnover().added_bytes;
         Applier {
             machine,
             writer,
@@ -226,7 +226,7 @@ impl Applier {
     }
 
     fn is_long(&self, commands: &[CommandEntry]) -> bool {
-        let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let machine = locked(&self.machine);
         machine.would_delete(commands.iter().map(|it| &it.command), LONG_ENTRY_KEYS)
     }
 
@@ -251,7 +251,7 @@ impl Applier {
             )?;
         }
         if commands.is_empty() {
-            let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut machine = locked(&self.machine);
             let membership = apply_membership(&mut machine, &mut self.state, entry, batch);
             (self.observer)(&machine, Observed::Other { position, membership });
         }
@@ -282,7 +282,7 @@ impl Applier {
         started_at: &mut Duration,
     ) -> Result<usize, Fault> {
         let (succeeded, work) = {
-            let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut machine = locked(&self.machine);
             let outcome = machine.apply_into(position, entry, batch, &mut self.unsent)?;
             let done = (outcome.reply.is_ok(), outcome.events.len().max(1));
             (self.observer)(&machine, Observed::Entry { position, entry, outcome, is_last });
@@ -307,11 +307,11 @@ impl Applier {
         self.unsent.append(&mut batch);
         self.stays_open = self.stays_open
             && self.unsent.len_bytes() < MAX_OPEN_BYTES
-            && !self.machine.lock().unwrap_or_else(PoisonError::into_inner).leases().is_empty();
+            && !locked(&self.machine).leases().is_empty();
         if self.stays_open {
             return Ok(());
         }
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner).finish_batch(&mut batch);
+        locked(&self.machine).finish_batch(&mut batch);
         if mutant::is("applied-index-apart") {
             self.send(applied.index, &mut batch).await?;
         }
@@ -336,7 +336,7 @@ impl Applier {
     pub async fn scrub(&mut self, budget: usize) -> io::Result<ScrubProgress> {
         let mut batch = Batch::default();
         let scrubbed = {
-            let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut machine = locked(&self.machine);
             match machine.scrub(budget, &mut batch) {
                 false => ScrubProgress::All,
                 true if machine.is_history_pinned() => ScrubProgress::Blocked,
@@ -361,7 +361,7 @@ impl Applier {
         self.freed_at_bytes = added_bytes;
         let goal_bytes = scanned_bytes + SCANNED_PER_ADDED_BYTE * new_bytes;
         while self.turnover().scanned_bytes < goal_bytes
-            && self.machine.lock().unwrap_or_else(PoisonError::into_inner).can_scrub()
+            && locked(&self.machine).can_scrub()
             && (self.frees_first)()
         {
             let step_end = goal_bytes.min(self.turnover().scanned_bytes + FREEING_STEP_BYTES);
@@ -374,7 +374,7 @@ impl Applier {
     }
 
     pub fn turnover(&self) -> Turnover {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner).turnover()
+        locked(&self.machine).turnover()
     }
 
     fn meta(&self) -> SnapshotMeta {
@@ -385,7 +385,7 @@ impl Applier {
     }
 
     fn image(&self) -> SnapshotData {
-        let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let machine = locked(&self.machine);
         let index = self.state.applied.map_or(0, |applied| applied.index);
         SnapshotData::Image(Box::new(machine.image()), self.log_retention.begin_snapshot(index))
     }

@@ -1,9 +1,10 @@
 //! How long entries took to apply: by operation for the metrics, and the last long one for the election timer.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use holdfast_base::metrics::{Attempts, Buckets};
+use holdfast_base::sync::locked;
 use holdfast_state_machine::Operation;
 
 /// etcd's names for the operations, in the order of [`Operation`].
@@ -36,14 +37,13 @@ impl ApplyTimes {
     }
 
     pub(super) fn record_long_entry(&self, began_at: Duration, ended_at: Option<Duration>) {
-        *self.long_entry.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some((began_at, ended_at));
+        *locked(&self.long_entry) = Some((began_at, ended_at));
     }
 
     /// Whether another member may be silent only because of a long entry. It may take twice as long as this member, and
     /// a leader of an earlier release then withholds its heartbeats for a little more than one `election_timeout`.
     pub fn explains_silence(&self, now: Duration, election_timeout: Duration) -> bool {
-        let long_entry = *self.long_entry.lock().unwrap_or_else(PoisonError::into_inner);
+        let long_entry = *locked(&self.long_entry);
         long_entry.is_some_and(|(began_at, ended_at)| {
             ended_at.is_none_or(|at| now < at + at.saturating_sub(began_at) + 2 * election_timeout)
         })

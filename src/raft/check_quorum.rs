@@ -4,13 +4,14 @@
 //! A slow link or a state transfer is therefore no lost quorum. `node/leadership/resignation.rs` decides.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::types::has_majority;
+use holdfast_base::sync::locked;
 
 /// An answer during a state transfer counts for this long, which covers the replacement of a dead connection. An election
 /// would start the transfer again, so short interruptions could keep it from ever finishing.
@@ -28,24 +29,21 @@ pub struct CheckQuorum {
 
 impl CheckQuorum {
     pub(super) fn record_answer(&self, member: u64) {
-        self.answered.lock().unwrap_or_else(PoisonError::into_inner).insert(member);
+        locked(&self.answered).insert(member);
     }
 
     pub(super) fn record_transfer_answer(&self, member: u64) {
-        self.transfers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(member, Instant::now());
+        locked(&self.transfers).insert(member, Instant::now());
     }
 
     pub(super) fn end_transfer(&self, member: u64) {
-        self.transfers.lock().unwrap_or_else(PoisonError::into_inner).remove(&member);
+        locked(&self.transfers).remove(&member);
     }
 
     /// Whether a majority of `voters`, counting `me`, has answered since this last returned true.
     pub fn check(&self, me: u64, voters: &[BTreeSet<u64>]) -> bool {
-        let mut answered = self.answered.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut transfers = self.transfers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answered = locked(&self.answered);
+        let mut transfers = locked(&self.transfers);
         transfers.retain(|_, answered_at| answered_at.elapsed() < TRANSFER_GAP);
         answered.extend(transfers.keys());
         answered.insert(me);

@@ -15,7 +15,7 @@
 //! | another member has seen this one lead a term that this one has no record of | it has lost data: it stops |
 //! | a leader has a different entry where this member has a committed one | it refuses the leader. If the leader has lost data, the other members refuse it too, and elect another. If the same leader still leads after [`CONTRADICTION_TIMEOUT`], a majority agrees with it: this member stops |
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
@@ -27,6 +27,7 @@ use super::election_pacing::ElectionPacing;
 use super::fatal::entry_text;
 use super::log_store::LogStore;
 use super::types::{LogId, Raft, Vote};
+use holdfast_base::sync::locked;
 use holdfast_base::types::MemberId;
 use holdfast_base::vfs::REPLACE_MEMBER;
 
@@ -131,7 +132,7 @@ impl ConsistencyCheck {
         let Some((own, other)) = self.log.find_committed_conflict(term, ids) else { return Ok(()) };
         let (own, other) = (entry_text(own), entry_text(other));
         let leader = MemberId(request.vote.leader_id.voted_for);
-        let mut contradicted = self.contradicted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut contradicted = locked(&self.contradicted);
         match *contradicted {
             Some((by, since)) if by == term => {
                 if since.elapsed() >= CONTRADICTION_TIMEOUT {

@@ -1,10 +1,11 @@
 //! Delays pre-votes on slow disks, so that one election ends before the next begins.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use super::log_store::LogStore;
 use super::types::Vote;
+use holdfast_base::sync::locked;
 use holdfast_base::types::MemberId;
 
 /// A vote waits for the sync in progress, and for two of its own.
@@ -43,7 +44,7 @@ impl ElectionPacing {
 
     /// Notes for whom another member has voted.
     pub(super) fn record_candidate(&self, vote: &Vote) {
-        let mut favourite = self.favourite.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut favourite = locked(&self.favourite);
         *favourite = (*favourite).max((vote.leader_id.term, vote.leader_id.voted_for));
     }
 
@@ -53,7 +54,7 @@ impl ElectionPacing {
     /// same two would split every vote.
     pub(super) fn yields_to_favourite(&self) -> bool {
         let Ok(Some(vote)) = self.log.latest_vote() else { return false };
-        let favourite = *self.favourite.lock().unwrap_or_else(PoisonError::into_inner);
+        let favourite = *locked(&self.favourite);
         let (_, candidate) = favourite.max((vote.leader_id.term, vote.leader_id.voted_for));
         let pause = FAVOURITE_SYNCS * self.log.work().latency();
         !vote.committed

@@ -22,7 +22,7 @@
 
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -37,6 +37,7 @@ use super::peer_service::{LeaderContact, RaftHandle, read_raft_state};
 use super::types::{LogId, PeerNode, Raft, Vote, has_majority};
 use super::{frame, wire};
 use holdfast_base::metrics::Counter;
+use holdfast_base::sync::locked;
 use holdfast_base::types::MemberId;
 
 /// Pause between two checks of a leader that refused the connection for an unclear reason.
@@ -434,7 +435,7 @@ impl FastFailover {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 }
 

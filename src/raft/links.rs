@@ -33,6 +33,7 @@ use super::traffic::{Outgoing, Traffic};
 use super::types::PeerNode;
 use crate::dial::{Dial, DialFuture, Stream, Tcp, WatchedDial, is_secure};
 use holdfast_base::clock::Clock;
+use holdfast_base::sync::locked;
 use holdfast_base::types::{ClusterId, MemberId};
 use holdfast_messages::pb::peer::forward_client::ForwardClient;
 use holdfast_messages::pb::peer::introduction_client::IntroductionClient;
@@ -115,11 +116,11 @@ impl Urls {
     }
 
     fn get(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        locked(&self.0).clone()
     }
 
     fn replace(&self, urls: &[String]) {
-        let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = locked(&self.0);
         if *current != urls {
             *current = urls.to_vec();
         }
@@ -176,7 +177,7 @@ impl Links {
     /// Sets the members and their URLs. Closes the connections to members that were removed, and drops their
     /// traffic counters.
     pub fn update(&self, members: BTreeMap<u64, PeerNode>) {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = locked(&self.channels);
         channels.peers.retain(|id, peer| {
             match members.get(id) {
                 Some(node) => peer.urls.replace(&node.peer_urls),
@@ -195,7 +196,7 @@ impl Links {
     ///
     /// UNAVAILABLE if the node has no valid URL.
     pub fn peer(&self, target: u64, node: &PeerNode) -> Result<Peer, Status> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = locked(&self.channels);
         let node = channels.members.get(&target).unwrap_or(node).clone();
         if let Some(peer) = channels.peers.get(&target) {
             peer.urls.replace(&node.peer_urls);

@@ -15,9 +15,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use holdfast_base::sync::locked;
 use tokio::time::Instant;
 
 /// How long the entries after an installed snapshot are retained for its receiver. By then replication has
@@ -87,7 +88,7 @@ impl LogRetention {
     }
 
     fn snapshots(&self) -> MutexGuard<'_, Snapshots> {
-        self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.snapshots)
     }
 }
 

@@ -577,7 +577,7 @@ impl RaftNetworkV2<Raft> for Network {
             let sender = SnapshotSender::new(vote, snapshot).map_err(rpc_error)?;
             let connect = || Ok(links.peer(*target, node)?.raft_bulk());
             let on_answer = || quorum.record_transfer_answer(*target);
-            let vote = sender.run_observed(connect, &on_answer).await.map_err(rpc_error)?;
+            let vote = sender.run(connect, &on_answer).await.map_err(rpc_error)?;
             consistency.check_vote(&vote).map_err(rpc_error)?;
             Ok::<_, RPCError<Raft>>(SnapshotResponse::new(vote))
         };

@@ -13,7 +13,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
@@ -37,6 +37,7 @@ use super::types::Raft;
 use super::{frame, wire};
 use holdfast_base::clock::Clock;
 use holdfast_base::mutant;
+use holdfast_base::sync::locked;
 use holdfast_messages::pb::peer::{Frame, raft_server};
 
 pub type RaftHandle = openraft::Raft<Raft, Applier>;
@@ -276,7 +277,7 @@ async fn next_append(
         && !frame.quiet
         && has_nothing_new
         && checks.can_respond_early(&request);
-    let mut pending_appends = pending_appends.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut pending_appends = locked(&pending_appends);
     // Answers keep the order of the requests.
     let responded_early =
         is_heartbeat && pending_appends.iter().all(|before| before.responded_early);
@@ -334,8 +335,7 @@ impl raft_server::Raft for PeerService {
         });
         let lost_acked_entries = self.lost_acked_entries.clone();
         let responses = self.raft.stream_append(requests).filter_map(move |response| {
-            let pending =
-                pending_responses.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+            let pending = locked(&pending_responses).pop_front();
             let pending = pending.expect("openraft answers every request, in order");
             let response = response.map(|it| it.map_err(StreamAppendError::from));
             std::future::ready(match response {

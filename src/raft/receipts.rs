@@ -7,7 +7,7 @@
 //! A receipt also reports whether one message has been arriving for long. Then the link is what delays commits, and
 //! calls do not time out ([`SlowTransfers`]).
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -18,6 +18,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Status};
 
 use holdfast_base::mutant;
+use holdfast_base::sync::locked;
 use holdfast_messages::pb::peer::Frame;
 
 const RECEIPTS_KEY: &str = "holdfast-receipts";
@@ -36,13 +37,13 @@ impl SlowTransfers {
     /// Call this with receipts, sent or received, and with the leader's appends.
     pub fn observe(&self, frame: &Frame) {
         if frame.slow {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            *locked(&self.0) = Some(Instant::now());
         }
     }
 
     /// The time since then. `None` if there was no such transfer.
     pub fn age(&self) -> Option<Duration> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).map(|at| at.elapsed())
+        locked(&self.0).map(|at| at.elapsed())
     }
 
     pub fn is_active(&self) -> bool {
@@ -111,7 +112,7 @@ impl Arrivals {
 /// The receipts to send among the responses to `request`. They end when its body is dropped.
 pub fn for_request<T>(request: &Request<T>) -> impl Stream<Item = Result<Frame, Status>> + use<T> {
     let arrived = request.extensions().get::<Arrived>();
-    let arrived = arrived.and_then(|it| it.0.lock().unwrap_or_else(PoisonError::into_inner).take());
+    let arrived = arrived.and_then(|it| locked(&it.0).take());
     futures::stream::iter(arrived).flat_map(ReceiverStream::new).then(|slow| async move {
         tokio::time::sleep(INTERVAL).await;
         Ok(Frame { receipt: true, slow, ..Frame::default() })

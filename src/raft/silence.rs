@@ -5,7 +5,7 @@
 //! connection the answers to the pings are those bytes. Only the peer's own pings do not count, because it also sends
 //! them when it receives nothing.
 
-use std::io::{self, IoSlice};
+use std::io::{self};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -70,33 +70,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for SilenceLimit<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for SilenceLimit<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
-    }
+    holdfast_base::delegate_to_stream!(AsyncWrite);
 }
 
 #[cfg(test)]

@@ -1,15 +1,13 @@
 //! Metrics: the traffic between this member and each other one, including the calls that it answers.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, ready};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
-use http_body::Frame;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
@@ -19,7 +17,9 @@ use super::links;
 use super::notices::Audience;
 use super::receipts::{Arrivals, SlowTransfers};
 use holdfast_base::metrics::{Buckets, Counter, Histogram};
+use holdfast_base::sync::locked;
 use holdfast_base::types::MemberId;
+use http_body_util::BodyExt;
 
 /// The traffic with one other member. Bytes are those of gRPC messages with their frames, without HTTP
 /// headers.
@@ -43,7 +43,7 @@ pub struct Traffic {
 
 impl Traffic {
     pub fn for_peer(&self, peer: MemberId) -> Arc<PeerTraffic> {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = locked(&self.peers);
         let new = || {
             Arc::new(PeerTraffic {
                 sent_bytes: Counter::default(),
@@ -57,65 +57,37 @@ impl Traffic {
 
     /// Keeps only the members for which `keep` returns true.
     pub fn retain(&self, keep: impl Fn(MemberId) -> bool) {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = locked(&self.peers);
         peers.retain(|id, _| keep(*id));
     }
 
     pub fn all(&self) -> Vec<(MemberId, Arc<PeerTraffic>)> {
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = locked(&self.peers);
         peers.iter().map(|(id, traffic)| (*id, traffic.clone())).collect()
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Direction {
-    Out,
-    In,
-}
+impl PeerTraffic {
+    /// Counts `body` as it is sent to the member.
+    fn sending(self: Arc<Self>, body: Body) -> Body {
+        Body::new(body.inspect_frame(move |frame| {
+            self.sent_bytes.add(frame.data_ref().map_or(0, Bytes::len) as u64)
+        }))
+    }
 
-/// Counts the bytes of a body.
-struct CountingBody {
-    body: Body,
-    traffic: Arc<PeerTraffic>,
-    direction: Direction,
-    /// Whether this is the answer to one of this member's calls.
-    is_outgoing_response: bool,
-    arrivals: Option<Arrivals>,
-}
-
-impl http_body::Body for CountingBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = self.get_mut();
-        let frame = ready!(Pin::new(&mut this.body).poll_frame(context));
-        match &frame {
-            Some(Ok(frame)) => {
-                let bytes = frame.data_ref().map_or(0, Bytes::len);
-                if let (Some(arrivals), Some(piece)) = (&mut this.arrivals, frame.data_ref()) {
-                    arrivals.on_piece(piece);
-                }
-                match this.direction {
-                    Direction::Out => this.traffic.sent_bytes.add(bytes as u64),
-                    Direction::In => this.traffic.received_bytes.add(bytes as u64),
-                }
+    /// Counts `body` as it arrives from the member.
+    fn receiving(
+        self: Arc<Self>,
+        body: Body,
+        mut arrivals: Option<Arrivals>,
+    ) -> impl BodyExt<Data = Bytes, Error = Status> {
+        body.inspect_frame(move |frame| {
+            let Some(piece) = frame.data_ref() else { return };
+            self.received_bytes.add(piece.len() as u64);
+            if let Some(arrivals) = &mut arrivals {
+                arrivals.on_piece(piece);
             }
-            Some(Err(_)) if this.is_outgoing_response => this.traffic.sent_failures.increment(),
-            Some(Err(_)) | None => {}
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> http_body::SizeHint {
-        self.body.size_hint()
+        })
     }
 }
 
@@ -147,25 +119,11 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let traffic = self.traffic.clone();
-        let call = self.service.call(request.map(|body| {
-            let traffic = traffic.clone();
-            Body::new(CountingBody {
-                body,
-                traffic,
-                direction: Direction::Out,
-                is_outgoing_response: false,
-                arrivals: None,
-            })
-        }));
+        let call = self.service.call(request.map(|body| traffic.clone().sending(body)));
         call.map(move |answer| match answer {
             Ok(response) => Ok(response.map(|body| {
-                Body::new(CountingBody {
-                    body,
-                    traffic,
-                    direction: Direction::In,
-                    is_outgoing_response: true,
-                    arrivals: None,
-                })
+                let body = traffic.clone().receiving(body, None);
+                Body::new(body.inspect_err(move |_| traffic.sent_failures.increment()))
             })),
             Err(error) => {
                 traffic.sent_failures.increment();
@@ -213,30 +171,9 @@ where
             return self.service.call(request).boxed();
         };
         let traffic = self.traffic.for_peer(caller);
-        let call = self.service.call(request.map(|body| {
-            let traffic = traffic.clone();
-            Body::new(CountingBody {
-                body,
-                traffic,
-                direction: Direction::In,
-                is_outgoing_response: false,
-                arrivals,
-            })
-        }));
-        call.map(move |answer| {
-            answer.map(|response| {
-                response.map(|body| {
-                    Body::new(CountingBody {
-                        body,
-                        traffic,
-                        direction: Direction::Out,
-                        is_outgoing_response: false,
-                        arrivals: None,
-                    })
-                })
-            })
-        })
-        .boxed()
+        let request = request.map(|body| Body::new(traffic.clone().receiving(body, arrivals)));
+        let call = self.service.call(request);
+        call.map(|answer| Ok(answer?.map(|body| traffic.sending(body)))).boxed()
     }
 }
 
@@ -248,19 +185,14 @@ fn caller(headers: &HeaderMap) -> Option<MemberId> {
 mod tests {
     use std::convert::Infallible;
 
-    use futures::StreamExt;
-    use http_body::Body as _;
-
     use super::*;
 
     fn body(text: &'static str) -> Body {
         Body::new(text.to_owned())
     }
 
-    async fn read(body: Body) -> usize {
-        let mut body = Box::pin(body);
-        let frames = futures::stream::poll_fn(move |context| body.as_mut().poll_frame(context));
-        frames.map(|frame| frame.unwrap().into_data().map_or(0, |data| data.len())).count().await
+    async fn read(body: Body) {
+        body.collect().await.unwrap();
     }
 
     async fn answer(request: Request<Body>) -> Result<Response<Body>, Infallible> {

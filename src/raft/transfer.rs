@@ -20,7 +20,7 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -36,6 +36,7 @@ use super::log_retention::OutgoingSnapshot;
 use super::snapshot::{CHUNKS_PER_FLUSH, SnapshotData, StagedSnapshot, blocking, write};
 use super::types::{LogId, SnapshotMeta, SnapshotOf, Vote};
 use super::{frame, receipts, wire};
+use holdfast_base::sync::locked;
 use holdfast_base::types::CHANGE;
 use holdfast_messages::pb::peer::Frame;
 use holdfast_messages::pb::peer::raft_client::RaftClient;
@@ -144,22 +145,14 @@ impl SnapshotSender {
     }
 
     /// Sends the snapshot until the receiver has installed it, and returns the receiver's vote. `connect` is
-    /// called for each attempt.
+    /// called for each attempt, and `on_answer` for each confirmation or receipt.
     ///
     /// # Errors
     ///
     /// Fails immediately if the first chunk does not arrive, or if the receiver refuses the snapshot. Fails
     /// if no more chunks arrive within a minute after the connection broke, or if the log after the image
     /// becomes too long. The next snapshot starts from the beginning.
-    pub async fn run(
-        self,
-        connect: impl Fn() -> Result<RaftClient<PeerChannel>, Status>,
-    ) -> Result<Vote, Status> {
-        self.run_observed(connect, &|| {}).await
-    }
-
-    /// Like [`SnapshotSender::run`], and calls `on_answer` for each confirmation or receipt.
-    pub(super) async fn run_observed(
+    pub(super) async fn run(
         mut self,
         connect: impl Fn() -> Result<RaftClient<PeerChannel>, Status>,
         on_answer: &(dyn Fn() + Sync),
@@ -332,7 +325,7 @@ struct FullPause(Mutex<Option<(Instant, Duration)>>);
 
 impl FullPause {
     fn last(&self) -> MutexGuard<'_, Option<(Instant, Duration)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     fn is_running(&self) -> bool {

@@ -20,7 +20,7 @@ use std::io;
 use std::mem;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::migration::FormerState;
 use super::sealed::Sealed;
@@ -29,6 +29,7 @@ use super::sled_files::truncate_leaves;
 use super::{Engine, Memory, Packed, Sled};
 use holdfast_base::metrics::return_unused_memory;
 use holdfast_base::mutant;
+use holdfast_base::sync::locked;
 use holdfast_base::types::Release;
 use holdfast_base::vfs::{
     OsVfs, REPLACE_MEMBER, RESTORE_DIRECTORY, Vfs, create_dir_durably, replace_file,
@@ -410,7 +411,7 @@ impl StateDir {
     }
 
     fn replaced(&self) -> MutexGuard<'_, Vec<String>> {
-        self.replaced.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.replaced)
     }
 
     /// Reads `CURRENT`. Returns `None` if it does not exist.

@@ -14,7 +14,7 @@ use super::{
     schema,
 };
 use holdfast_base::encoding::{
-    FORMAT, MAX_VALUE_BYTES, decode, decode_as, decode_borrowed, encode, encode_as, encode_exactly,
+    FORMAT, MAX_VALUE_BYTES, decode, decode_as, encode, encode_as, encode_exactly,
 };
 use holdfast_base::types::{LeaseId, Revision, Timestamp};
 use holdfast_mvcc::{Record, stored};
@@ -229,7 +229,7 @@ pub(super) fn encode_cell(key: &[u8], info: &PlaceInfo) -> Vec<u8> {
 }
 
 pub(super) fn decode_cell(bytes: &[u8]) -> Result<(&[u8], PlaceInfo), Fault> {
-    let decoded = decode_borrowed::<(&serde_bytes::Bytes, SessionPlace)>(bytes);
+    let decoded = decode::<(&serde_bytes::Bytes, SessionPlace)>(bytes);
     let decoded = decoded.and_then(|(key, place)| Ok((&key[..], with_share(place)?)));
     decoded.map_err(|reason| corrupt("place in a queue".into(), reason))
 }

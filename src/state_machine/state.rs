@@ -272,12 +272,7 @@ impl Machine {
     }
 
     /// Continues with the state of `other`, which was loaded from a snapshot. Handles on this machine's
-    /// store read the new state from now on.
-    pub fn replace(&mut self, other: Machine) {
-        self.exchange(other);
-    }
-
-    /// As [`Machine::replace`], and returns the former state, which may take long to drop.
+    /// store read the new state from now on. Returns the former state, which may take long to drop.
     pub fn exchange(&mut self, other: Machine) -> Machine {
         let store = self.store.clone();
         store.replace(other.history.clone());

@@ -96,7 +96,7 @@ impl Fixture {
     pub fn install(&mut self, other: Fixture) {
         self.index = other.index;
         self.history = other.history;
-        self.machine.replace(other.machine);
+        self.machine.exchange(other.machine);
         self.hub.reset();
     }
 }

@@ -1,7 +1,5 @@
 //! Ranges of keys in requests.
 
-use std::ops::Bound;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -68,16 +66,6 @@ impl KeyRange {
     /// Whether the range cannot contain any key.
     pub fn is_empty(&self) -> bool {
         matches!(self, KeyRange::Span { start, end } if end <= start)
-    }
-
-    /// The range as bounds of an ordered map. The range must not be empty, because a map may panic on crossed
-    /// bounds.
-    pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
-        match self {
-            KeyRange::One(key) => (Bound::Included(key), Bound::Included(key)),
-            KeyRange::Span { start, end } => (Bound::Included(start), Bound::Excluded(end)),
-            KeyRange::From(start) => (Bound::Included(start), Bound::Unbounded),
-        }
     }
 }
 

@@ -20,7 +20,6 @@ mod limits;
 mod mem;
 pub mod private;
 mod read_only;
-mod unsynced;
 mod work;
 
 use std::fmt::Debug;
@@ -35,10 +34,10 @@ use fs4::FileExt as _;
 
 use crate::mutant;
 
+pub use RealVfs::{OsVfs, UnsyncedVfs};
 pub use limits::raise_file_limit;
 pub use mem::{MemVfs, Operation, Survival};
 pub use read_only::ReadOnlyVfs;
-pub use unsynced::UnsyncedVfs;
 pub use work::DiskActivity;
 
 /// Advice for damaged or missing files, the same for all of them.
@@ -192,10 +191,14 @@ pub trait VfsFile: Debug + Send + Sync {
 }
 
 /// The real file system. Only the owner has access to what it creates.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct OsVfs;
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RealVfs {
+    OsVfs,
+    /// Never waits for the disk, for tests that need speed. A crash of the machine can lose written data.
+    UnsyncedVfs,
+}
 
-impl Vfs for OsVfs {
+impl Vfs for RealVfs {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(private::DIR_MODE).create(dir)
     }
@@ -207,12 +210,12 @@ impl Vfs for OsVfs {
             .create_new(true)
             .mode(private::FILE_MODE)
             .open(path)?;
-        Ok(Arc::new(OsFile(file)))
+        Ok(Arc::new(OsFile(file, *self)))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn VfsFile>> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
-        Ok(Arc::new(OsFile(file)))
+        Ok(Arc::new(OsFile(file, *self)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -249,7 +252,7 @@ impl Vfs for OsVfs {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         // The parent of a relative path of one component is the empty path.
         let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-        File::open(dir)?.sync_all()
+        if *self == UnsyncedVfs { Ok(()) } else { File::open(dir)?.sync_all() }
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
@@ -285,7 +288,7 @@ struct OsLock {
 impl Lock for OsLock {}
 
 #[derive(Debug)]
-struct OsFile(File);
+struct OsFile(File, RealVfs);
 
 impl VfsFile for OsFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
@@ -319,7 +322,7 @@ impl VfsFile for OsFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync_data()
+        if self.1 == UnsyncedVfs { Ok(()) } else { self.0.sync_data() }
     }
 }
 

@@ -29,7 +29,7 @@ impl Vfs for ReadOnlyVfs {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn VfsFile>> {
-        Ok(Arc::new(OsFile(File::open(path)?)))
+        Ok(Arc::new(OsFile(File::open(path)?, OsVfs)))
     }
 
     fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {

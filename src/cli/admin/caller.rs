@@ -114,9 +114,9 @@ impl Caller {
                     return Ok(answer.into_inner());
                 }
                 Ok(_) => {
-                    return Err("the change was made, but the member has not confirmed its fence"
-                        .to_owned()
-                        .into());
+                    return Err(
+                        "the change was made, but the member has not confirmed its fence".into()
+                    );
                 }
                 Err(status) => status,
             };

@@ -78,14 +78,12 @@ async fn delete_if_unchanged(
     }
     Err("nothing was deleted, because the range changes faster than it can be checked for locks: \
          use --in-pages, or --force"
-        .to_owned()
         .into())
 }
 
 fn refusal() -> Error {
     "nothing was deleted, because the range has holders or waiters of locks, or records of --once: \
      --dry-run names them, --spare-locks keeps them, and --force deletes them too"
-        .to_owned()
         .into()
 }
 

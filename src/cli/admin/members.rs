@@ -135,7 +135,7 @@ pub(super) async fn move_leader(command: Connected<Named>) -> Result {
         }
         caller.endpoints = only;
         if caller.endpoints.probe().await.is_err() {
-            moved = Err("the leader is unreachable; add it to --endpoints".to_owned().into());
+            moved = Err("the leader is unreachable; add it to --endpoints".into());
             continue;
         }
         moved = caller.change("Maintenance/MoveLeader", request).await;

@@ -114,6 +114,12 @@ impl From<String> for Error {
     }
 }
 
+impl From<&str> for Error {
+    fn from(text: &str) -> Error {
+        text.to_owned().into()
+    }
+}
+
 impl From<Box<dyn std::error::Error>> for Error {
     fn from(error: Box<dyn std::error::Error>) -> Error {
         error.to_string().into()

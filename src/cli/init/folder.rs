@@ -16,6 +16,8 @@ use super::update::{Update, Wishes};
 use super::{ADMIN_FILE, CA_FILE, DEFAULT_DAYS, PLAN_FILE, Result, SETTINGS_FILE};
 use crate::cli::cluster::ClusterOptions;
 
+const WISHES: Wishes = Wishes { password: None, drops_old_authorities: false, days: DEFAULT_DAYS };
+
 /// The folder of `init`, locked.
 pub struct Folder {
     out: PathBuf,
@@ -54,12 +56,7 @@ impl Folder {
             identify_all(listed, placed.map_or(&[], std::slice::from_ref), &self.plan.members)?;
         let mut plan = self.plan.clone();
         plan.follow(members)?;
-        Update::prepare(
-            &self.out,
-            &self.plan,
-            plan,
-            &Wishes { password: None, drops_old_authorities: false, days: DEFAULT_DAYS },
-        )
+        Update::prepare(&self.out, &self.plan, plan, &WISHES)
     }
 
     /// Replaces root's password in `admin.env`, if that has one. Returns what the operator does next.
@@ -70,8 +67,7 @@ impl Folder {
         }
         let mut plan = Plan { is_founded: true, ..self.plan.clone() };
         plan.set_root_password(password)?;
-        let wishes =
-            Wishes { password: Some(password), drops_old_authorities: false, days: DEFAULT_DAYS };
+        let wishes = Wishes { password: Some(password), ..WISHES };
         Update::prepare(&self.out, &self.plan, plan, &wishes)?.write()?;
         Ok(Some(format!(
             "It is in {ADMIN_FILE} too. Load that again:\n\n  {}",

@@ -42,7 +42,7 @@ impl Server {
                 }
                 Ok(())
             }),
-            wait_for_token: Arc::new(|_| Box::pin(async {})),
+            node: None,
             stopping: stop.subscribe(),
             max_request_bytes: MAX_REQUEST_BYTES,
             packed_events: Arc::default(),

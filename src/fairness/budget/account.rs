@@ -9,7 +9,8 @@ use futures::task::AtomicWaker;
 use tokio::time::Instant;
 
 use super::tenancy::Tenancy;
-use super::{Backlog, Budget, Holding, Level, Limit, lock};
+use super::{Backlog, Budget, Holding, Level, Limit};
+use holdfast_base::sync::locked;
 
 /// Set in `Account::charged` once the connection is closed. In one atomic with the sum, so that each change
 /// counts either before or after the closing.
@@ -51,7 +52,7 @@ impl Account {
         peer: Option<SocketAddr>,
         backlog: Arc<Backlog>,
     ) -> Arc<Account> {
-        let mut accounts = lock(&budget.accounts);
+        let mut accounts = locked(&budget.accounts);
         accounts.next_id += 1;
         let account = Arc::new(Account {
             budget: budget.clone(),
@@ -120,7 +121,7 @@ impl Account {
         let factor = if self.open_calls.load(Relaxed) == 0 { 2 } else { 1 };
         let divisor = if self.uses_locks.load(Relaxed) { LOCK_USER_DIVISOR } else { 1 };
         // What the pool covers would free nothing for other clients.
-        let session_bytes = lock(&self.tenancy).session_bytes();
+        let session_bytes = locked(&self.tenancy).session_bytes();
         self.charged_bytes().saturating_sub(session_bytes) * factor / divisor
     }
 
@@ -163,7 +164,7 @@ impl Account {
 
 impl Drop for Account {
     fn drop(&mut self) {
-        lock(&self.budget.accounts).open.remove(&self.id);
+        locked(&self.budget.accounts).open.remove(&self.id);
     }
 }
 

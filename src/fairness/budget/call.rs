@@ -14,7 +14,8 @@ use futures::task::AtomicWaker;
 use super::backlog::FRAME_BYTES;
 use super::reservations::{MAX_WAIT, Reservation};
 use super::sessions::MAX_CALL_BYTES;
-use super::{Account, Charge, Exhausted, Holding, Level, Limit, lock};
+use super::{Account, Charge, Exhausted, Holding, Level, Limit};
+use holdfast_base::sync::locked;
 
 /// Messages that need up to this much are charged without a check.
 pub const SMALL_BYTES: usize = 8 << 10;
@@ -208,7 +209,7 @@ impl CallMemory {
     /// The part of [`CallMemory::check_share`] for a call after which only its connection may stay open.
     pub fn check_share_of_descriptors(&self) -> Result<(), Exhausted> {
         let Some(call) = &self.0 else { return Ok(()) };
-        let lasting_calls = lock(&call.account.tenancy).lasting_calls;
+        let lasting_calls = locked(&call.account.tenancy).lasting_calls;
         // A further call takes no further descriptor.
         if lasting_calls > usize::from(call.lasting.get().is_some()) {
             return Ok(());
@@ -423,7 +424,7 @@ async fn within_max_wait(
 impl Call {
     fn allotments(&self) -> std::sync::MutexGuard<'_, Allotments> {
         self.has_allotments.store(true, Relaxed);
-        lock(&self.allotments)
+        locked(&self.allotments)
     }
 
     /// Returns the size of the request's allotment if that request is still arriving.

@@ -12,9 +12,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::ledger::{Amounts, Limit, reserve_of};
-use super::{Account, Budget, lock};
+use super::{Account, Budget};
 use crate::payer::Payer;
 use holdfast_base::mutant;
+use holdfast_base::sync::locked;
 
 /// A user gives way to another only if it has this many times as much. So two users never displace each other in turns.
 pub(super) const FAR_LARGER: usize = 2;
@@ -46,7 +47,7 @@ struct Candidate {
 
 impl Candidate {
     fn new(account: Arc<Account>, shortage: Shortage) -> Candidate {
-        let tenancy = lock(&account.tenancy);
+        let tenancy = locked(&account.tenancy);
         let mut is_spared = account.holdings.load(Relaxed) > 0;
         let mut size = tenancy.connections();
         if shortage == Shortage::Memory {
@@ -163,7 +164,7 @@ impl Budget {
         };
         // The refusals of the largest user cause no search.
         if total_size <= (FAR_LARGER + 1) * own_size
-            || lock(&self.searched_in_vain_at).is_some_and(|at| at.elapsed() < SEARCH_PAUSE)
+            || locked(&self.searched_in_vain_at).is_some_and(|at| at.elapsed() < SEARCH_PAUSE)
         {
             return false;
         }
@@ -176,7 +177,7 @@ impl Budget {
             candidate.account.close("a far smaller user needs the capacity");
         }
         if candidates.is_empty() {
-            *lock(&self.searched_in_vain_at) = Some(Instant::now());
+            *locked(&self.searched_in_vain_at) = Some(Instant::now());
         }
         !candidates.is_empty()
     }

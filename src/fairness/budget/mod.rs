@@ -41,7 +41,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -56,6 +56,7 @@ pub use self::tenancy::Holding;
 use self::ledger::Ledger;
 use self::reservations::Queue;
 use holdfast_base::metrics::Counter;
+use holdfast_base::sync::locked;
 
 /// Whether the process can allocate this many more bytes.
 pub type HasRoom = dyn Fn(usize) -> bool + Send + Sync;
@@ -119,11 +120,6 @@ struct Accounts {
     open: BTreeMap<u64, Weak<Account>>,
 }
 
-/// Locks `mutex`. All state here is valid after any statement, so a panic elsewhere does not matter.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Budget {
     pub fn new(limit_bytes: usize, has_room: Box<HasRoom>) -> Arc<Budget> {
         Arc::new(Budget {
@@ -155,13 +151,13 @@ impl Budget {
     /// Changes the limit. Closes connections if their charges exceed the new one.
     pub fn set_limit_bytes(&self, bytes: usize) {
         self.half_bytes.store(bytes / 2, Relaxed);
-        lock(&self.queue).admit(self.half_bytes());
+        locked(&self.queue).admit(self.half_bytes());
         self.enforce();
     }
 
     /// The sum of all charges and reservations, without what the pool of sessions covers.
     pub fn used_bytes(&self) -> usize {
-        self.counted_bytes() + lock(&self.queue).reserved_bytes()
+        self.counted_bytes() + locked(&self.queue).reserved_bytes()
     }
 
     /// The highest use since the previous call, as far as reservations and closed connections have recorded it.
@@ -172,7 +168,7 @@ impl Budget {
 
     /// How many calls wait for a reservation.
     pub fn waiting_calls(&self) -> usize {
-        lock(&self.queue).waiting_calls()
+        locked(&self.queue).waiting_calls()
     }
 
     /// Whether the charges have reached `level`.
@@ -204,7 +200,7 @@ impl Budget {
     pub fn connections_by_user(&self) -> BTreeMap<String, u64> {
         let mut counts = BTreeMap::new();
         for account in self.open_accounts() {
-            let tenancy = lock(&account.tenancy);
+            let tenancy = locked(&account.tenancy);
             if tenancy.connections() > 0 {
                 *counts.entry(tenancy.payer.to_string()).or_default() += 1;
             }
@@ -216,7 +212,7 @@ impl Budget {
     fn open_accounts(&self) -> Vec<Arc<Account>> {
         // Dropping an account takes the lock, so none is dropped in this statement.
         let mut all: Vec<_> =
-            lock(&self.accounts).open.values().filter_map(Weak::upgrade).collect();
+            locked(&self.accounts).open.values().filter_map(Weak::upgrade).collect();
         all.retain(|account| !account.is_closed());
         all
     }

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::{Account, Budget, Exhausted, lock};
+use super::{Account, Budget, Exhausted};
+use holdfast_base::sync::locked;
 
 /// How often transfers are judged while calls wait. Short beside the grace, so that its end is noticed in time.
 const TICK: Duration = Duration::from_millis(100);
@@ -135,7 +136,7 @@ impl Reservation {
     /// Reserves `bytes` if they fit now, even if other calls wait.
     pub fn take(account: &Arc<Account>, bytes: usize) -> Result<Reservation, Exhausted> {
         let budget = &account.budget;
-        let mut queue = lock(&budget.queue);
+        let mut queue = locked(&budget.queue);
         if !fits(queue.reserved_bytes, bytes, budget.half_bytes()) {
             return Err(Exhausted::Busy);
         }
@@ -159,7 +160,7 @@ impl Reservation {
         }
         let (sender, granted) = oneshot::channel();
         let reservation = {
-            let mut queue = lock(&budget.queue);
+            let mut queue = locked(&budget.queue);
             let max = (limit_bytes / BYTES_PER_WAITING_REQUEST).clamp(1, MAX_WAITING_REQUESTS);
             if is_request && queue.waiting_requests >= max {
                 return Err(Exhausted::Busy);
@@ -201,7 +202,7 @@ impl Reservation {
     /// If it grows and does not fit. The caller must then drop the reservation.
     pub fn resize(&mut self, bytes: usize) -> Result<(), Exhausted> {
         let (budget, before) = (&self.account.budget, self.bytes);
-        let mut queue = lock(&budget.queue);
+        let mut queue = locked(&budget.queue);
         let other_bytes = queue.reserved_bytes - before;
         // Most requests need a little more when they are decoded.
         if bytes > before + before / 8 && !fits(other_bytes, bytes, budget.half_bytes()) {
@@ -229,7 +230,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         let budget = &self.account.budget;
-        let mut queue = lock(&budget.queue);
+        let mut queue = locked(&budget.queue);
         if let Some(entry) = queue.granted.remove(&self.id) {
             queue.reserved_bytes -= entry.bytes;
         } else if let Some((entry, _)) = queue.waiting.remove(&self.id) {
@@ -242,7 +243,7 @@ impl Drop for Reservation {
 impl Budget {
     /// Checks that the process really has the `bytes` that were just reserved.
     fn check(&self, bytes: usize) -> Result<(), Exhausted> {
-        let mut queue = lock(&self.queue);
+        let mut queue = locked(&self.queue);
         let (reserved_bytes, limit_bytes) = (queue.reserved_bytes, self.half_bytes());
         queue.unchecked_bytes = queue.unchecked_bytes.saturating_add(bytes);
         let is_due = reserved_bytes > limit_bytes || queue.unchecked_bytes >= CHECK_INTERVAL_BYTES;
@@ -256,7 +257,7 @@ impl Budget {
                     Exhausted::Busy
                 });
             }
-            lock(&self.queue).unchecked_bytes = 0;
+            locked(&self.queue).unchecked_bytes = 0;
         }
         self.peak_bytes.fetch_max(reserved_bytes + self.counted_bytes(), Relaxed);
         Ok(())
@@ -267,7 +268,7 @@ impl Budget {
         loop {
             tokio::time::sleep(TICK).await;
             let overdue = {
-                let mut queue = lock(&self.queue);
+                let mut queue = locked(&self.queue);
                 if queue.waiting.is_empty() {
                     queue.has_task = false;
                     return;

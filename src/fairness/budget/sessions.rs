@@ -12,8 +12,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use super::tenancy::Tenancy;
-use super::{Account, Budget, Level, Limit, lock};
+use super::{Account, Budget, Level, Limit};
 use holdfast_base::mutant;
+use holdfast_base::sync::locked;
 
 /// The most that a Session call counts here. Unusually large metadata remain an ordinary charge.
 pub(super) const MAX_CALL_BYTES: usize = 20 << 10;
@@ -137,7 +138,7 @@ impl Budget {
     /// For how many further sessions there are memory and file descriptors.
     pub fn room_for_sessions(&self) -> usize {
         let pool = &self.sessions;
-        let open_bytes = lock(&self.ledger).total[Limit::SessionBytes];
+        let open_bytes = locked(&self.ledger).total[Limit::SessionBytes];
         let by_memory = pool.limit_bytes().saturating_sub(open_bytes) / SESSION_BYTES;
         by_memory.min(pool.max_connections().saturating_sub(pool.connections()))
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::payer::{Payer, Standing};
+use holdfast_base::sync::locked;
 
 const MIB: usize = 1 << 20;
 const CONNECTION_BYTES: usize = 84 << 10;
@@ -89,7 +90,7 @@ fn a_lone_user_gets_nearly_all_and_leaves_room_for_others_and_for_root() {
         assert_eq!(open("red").call.check_share(), Err(Exhausted::OverShare(limit)));
         assert_eq!(budget.closed_connections.get(), 0);
         drop(clients);
-        assert_eq!(lock(&budget.ledger).total, ledger::Amounts::ZERO);
+        assert_eq!(locked(&budget.ledger).total, ledger::Amounts::ZERO);
     }
 }
 
@@ -172,7 +173,7 @@ fn a_heavy_connection_is_not_refused_for_the_watches_of_another_user() {
     let mut watches = blue.account.charge();
     assert!((0..20).all(|_| watches.grow_lasting(MIB)));
     drop((leaked, watches));
-    assert_eq!(lock(&budget.ledger).total[Limit::LastingBytes], 200 << 10);
+    assert_eq!(locked(&budget.ledger).total[Limit::LastingBytes], 200 << 10);
 }
 
 #[tokio::test(start_paused = true)]

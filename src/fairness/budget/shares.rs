@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use super::eviction::FAR_LARGER;
 use super::ledger::{Amounts, Limit, Occupancy};
-use super::{Account, Budget, Exhausted, Level, lock};
+use super::{Account, Budget, Exhausted, Level};
 use crate::payer::Payer;
 use holdfast_base::mutant;
+use holdfast_base::sync::locked;
 
 /// Twice the sessions for which a cluster is sized, so that memory is the usual limit.
 pub const MAX_LOCK_STREAMS: usize = 100_000;
@@ -53,18 +54,18 @@ impl Limit {
 impl Budget {
     /// How many requests over HTTP wait or keep a place.
     pub fn polls(&self) -> usize {
-        lock(&self.ledger).total[Limit::Polls]
+        locked(&self.ledger).total[Limit::Polls]
     }
 
     /// Counts such a request for `payer`.
     pub fn begin_poll(self: &Arc<Budget>, payer: Payer) -> PollPermit {
-        lock(&self.ledger).replace(&payer, Amounts::ZERO, Amounts::one(Limit::Polls));
+        locked(&self.ledger).replace(&payer, Amounts::ZERO, Amounts::one(Limit::Polls));
         PollPermit { budget: self.clone(), payer }
     }
 
     /// Whether it can matter for any limit of a call who the caller is.
     pub(super) fn is_crowded(&self) -> bool {
-        let total = lock(&self.ledger).total;
+        let total = locked(&self.ledger).total;
         let limits =
             [Limit::LastingBytes, Limit::SessionBytes, Limit::Connections, Limit::LockStreams];
         limits.into_iter().any(|limit| self.occupancy(total, limit).is_crowded())
@@ -72,7 +73,7 @@ impl Budget {
 
     /// The new work is in the ledger already.
     pub(super) fn check_share(&self, payer: &Payer, limit: Limit) -> Result<(), Exhausted> {
-        let ledger = lock(&self.ledger);
+        let ledger = locked(&self.ledger);
         let mut occupancy = self.occupancy(ledger.total, limit);
         if !occupancy.is_crowded() {
             return Ok(());
@@ -125,10 +126,10 @@ impl Account {
     /// Whether memory is short because of what a far larger user keeps open. This connection is not refused for that.
     pub(super) fn is_crowded_by_another(&self) -> bool {
         let budget = &self.budget;
-        let tenancy = lock(&self.tenancy);
+        let tenancy = locked(&self.tenancy);
         let passing_bytes =
             self.charged_bytes().saturating_sub(tenancy.amounts()[Limit::LastingBytes]);
-        let ledger = lock(&budget.ledger);
+        let ledger = locked(&budget.ledger);
         let own_bytes = ledger.of(&tenancy.payer)[Limit::LastingBytes] + passing_bytes;
         budget.counted(ledger.total, Limit::LastingBytes) > budget.bytes_at(Level::Half)
             && ledger.largest(|it| it[Limit::LastingBytes]) > FAR_LARGER * own_bytes
@@ -154,6 +155,6 @@ impl PollPermit {
 
 impl Drop for PollPermit {
     fn drop(&mut self) {
-        lock(&self.budget.ledger).replace(&self.payer, Amounts::one(Limit::Polls), Amounts::ZERO);
+        locked(&self.budget.ledger).replace(&self.payer, Amounts::one(Limit::Polls), Amounts::ZERO);
     }
 }

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use super::Account;
 use super::ledger::{Amounts, Limit};
-use super::{Account, lock};
 use crate::payer::Payer;
+use holdfast_base::sync::locked;
 
 #[derive(Default)]
 pub(super) struct Tenancy {
@@ -57,13 +58,13 @@ impl Tenancy {
 
 impl Account {
     pub fn payer(&self) -> Payer {
-        lock(&self.tenancy).payer.clone()
+        locked(&self.tenancy).payer.clone()
     }
 
     /// From now on, all that the connection occupies counts for `payer`.
     pub fn set_payer(&self, payer: Payer) {
-        let mut tenancy = lock(&self.tenancy);
-        let mut ledger = lock(&self.budget.ledger);
+        let mut tenancy = locked(&self.tenancy);
+        let mut ledger = locked(&self.budget.ledger);
         ledger.replace(&tenancy.payer, tenancy.amounts(), Amounts::ZERO);
         ledger.replace(&payer, Amounts::ZERO, tenancy.amounts());
         tenancy.payer = payer;
@@ -84,12 +85,12 @@ impl Account {
     }
 
     pub(super) fn change_tenancy(&self, change: impl FnOnce(&mut Tenancy)) {
-        let mut tenancy = lock(&self.tenancy);
+        let mut tenancy = locked(&self.tenancy);
         let before = tenancy.amounts();
         self.budget.sessions.follow(&mut tenancy, change);
         let after = tenancy.amounts();
         if after != before {
-            lock(&self.budget.ledger).replace(&tenancy.payer, before, after);
+            locked(&self.budget.ledger).replace(&tenancy.payer, before, after);
         }
     }
 }

@@ -9,6 +9,7 @@ use futures::poll;
 use tokio::time::Instant;
 
 use super::*;
+use holdfast_base::sync::locked;
 
 const MIB: usize = 1 << 20;
 const PLAIN: CallKind = CallKind {
@@ -61,7 +62,7 @@ async fn everything_is_returned_when_its_owner_is_dropped() {
     assert_eq!(pieces.concat().len(), 3 * MIB);
     assert!(budget.used_bytes() > 3 * MIB + MIB / 2);
     drop((stream, small, pieces, account));
-    assert_eq!((budget.used_bytes(), lock(&budget.accounts).open.len()), (0, 0));
+    assert_eq!((budget.used_bytes(), locked(&budget.accounts).open.len()), (0, 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,8 +5,9 @@
 //! wait in the kernel, where they cost nothing. A member without other work still accepts at full speed.
 
 use super::units::Nanos;
-use super::{Resource, Scheduler, lock};
+use super::{Resource, Scheduler};
 use holdfast_base::mutant;
+use holdfast_base::sync::locked;
 
 /// After this many new connections, all other tasks run. So a reconnect storm adds only a few to each step of a renewal.
 pub const ACCEPTS_PER_TURN: usize = 4;
@@ -20,12 +21,13 @@ const THROTTLED_FOR: Nanos = Nanos::from_secs(2);
 impl Scheduler {
     /// The kernel has kept a thread of the runtime from running.
     pub(super) fn note_throttling(&self) {
-        *lock(&self.throttled_until) = Some(self.now() + THROTTLED_FOR);
+        *locked(&self.throttled_until) = Some(self.now() + THROTTLED_FOR);
     }
 
     /// Lets other tasks run. Returns how many connections may then be accepted.
     pub async fn turn_of_newcomers(&self) -> usize {
-        let mut is_throttled = lock(&self.throttled_until).is_some_and(|until| self.now() <= until);
+        let mut is_throttled =
+            locked(&self.throttled_until).is_some_and(|until| self.now() <= until);
         if mutant::is("crowd-before-renewals") {
             is_throttled = false;
         }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
+use super::Scheduler;
 use super::priority::Priority;
 use super::queue::{Class, ClassId, ClassPath};
 use super::units::{Atomic, Nanos, Units};
-use super::{Scheduler, lock};
 use crate::budget::Account;
 use crate::payer::{Payer, Standing};
+use holdfast_base::sync::locked;
 
 /// The work of one connection.
 pub struct Flow {
@@ -45,7 +46,7 @@ impl Scheduler {
     ///
     /// Each change of its payer is passed to [`Account::set_payer`], which must not call the scheduler.
     pub fn connection_flow(self: &Arc<Self>, address: &str, account: &Arc<Account>) -> Arc<Flow> {
-        let mut flows = lock(&self.flows);
+        let mut flows = locked(&self.flows);
         let key = FlowKey { address: address.into(), connection: Some(flows.next_id()) };
         flows.get_or_insert(key, |id| self.new_flow(id, address, Arc::downgrade(account)))
     }
@@ -54,7 +55,7 @@ impl Scheduler {
     /// Callers with equal addresses get the same flow.
     pub fn flow(self: &Arc<Self>, address: &str) -> Arc<Flow> {
         let key = FlowKey { address: address.into(), connection: None };
-        lock(&self.flows).get_or_insert(key, |id| self.new_flow(id, address, Weak::new()))
+        locked(&self.flows).get_or_insert(key, |id| self.new_flow(id, address, Weak::new()))
     }
 
     fn new_flow(self: &Arc<Self>, id: ClassId, address: &str, account: Weak<Account>) -> Flow {
@@ -74,21 +75,21 @@ impl Scheduler {
     }
 
     fn class_of(&self, payer: &Payer) -> Arc<Class> {
-        lock(&self.payers).get_or_insert(payer.clone(), |id| Class::new(id, self.now()))
+        locked(&self.payers).get_or_insert(payer.clone(), |id| Class::new(id, self.now()))
     }
 }
 
 impl Flow {
     pub(super) fn path(&self) -> ClassPath {
-        lock(&self.billing).path.clone()
+        locked(&self.billing).path.clone()
     }
 
     pub fn payer(&self) -> Payer {
-        lock(&self.billing).payer.clone()
+        locked(&self.billing).payer.clone()
     }
 
     pub(super) fn set_payer(&self, name: &str, standing: Standing) {
-        let mut billing = lock(&self.billing);
+        let mut billing = locked(&self.billing);
         if billing.payer.is(name, standing) {
             return;
         }
@@ -105,7 +106,7 @@ impl Flow {
 
     /// Counts `cost` for the overload detector.
     pub(super) fn record_usage(&self, cost: Nanos) {
-        let billing = lock(&self.billing);
+        let billing = locked(&self.billing);
         billing.path.payer.usage.add(cost);
         billing.path.flow.usage.add(cost);
     }

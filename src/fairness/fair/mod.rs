@@ -32,7 +32,7 @@ mod tests;
 mod units;
 mod upkeep;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 pub use accept::ACCEPTS_PER_TURN;
 pub use flow::Flow;
@@ -46,6 +46,7 @@ use self::queue::Class;
 use self::units::{Moment, Nanos};
 use crate::payer::Payer;
 use holdfast_base::clock::Clock;
+use holdfast_base::sync::locked;
 
 /// The writes in flight. They keep disk and network busy, and a renewal behind them waits for about 10 ms of processor time.
 pub const WRITE_UNITS: Units = Units(1_024);
@@ -118,15 +119,10 @@ impl Scheduler {
     }
 
     fn pool(&self, resource: Resource) -> MutexGuard<'_, Pool> {
-        lock(&self.pools[resource as usize])
+        locked(&self.pools[resource as usize])
     }
 
     fn now(&self) -> Moment {
         Moment(self.clock.monotonic().as_nanos() as u64)
     }
-}
-
-/// No code of a client runs under these locks, so its panic leaves them consistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use super::Scheduler;
 use super::units::{Moment, Nanos};
-use super::{Scheduler, lock};
+use holdfast_base::sync::locked;
 use holdfast_base::types::text::printable;
 
 /// A member is overloaded if work waits this long for a permit, again and again during [`PERIOD`]. It is several times as
@@ -37,7 +38,7 @@ pub(super) struct Detector {
 impl Scheduler {
     /// `None` unless this member is overloaded.
     pub fn largest_consumer(&self) -> Option<Consumer> {
-        let detector = lock(&self.overload);
+        let detector = locked(&self.overload);
         detector.largest.clone().filter(|_| self.now() < detector.ends_at)
     }
 
@@ -47,7 +48,7 @@ impl Scheduler {
         if now < since + LONG_WAIT {
             return;
         }
-        let mut detector = lock(&self.overload);
+        let mut detector = locked(&self.overload);
         let continues = now < std::mem::replace(&mut detector.ends_at, now + PERIOD);
         if continues && now < detector.counted_at + PERIOD {
             return;
@@ -68,13 +69,13 @@ impl Scheduler {
 
     /// Finds the largest consumer, and resets the usage of all classes.
     fn take_counts(&self) -> Option<Consumer> {
-        let payers = lock(&self.payers).all();
+        let payers = locked(&self.payers).all();
         let payers = Vec::from_iter(payers.into_iter().map(|it| (it.usage.take(), it)));
         let total = payers.iter().fold(Nanos::ZERO, |sum, (usage, _)| sum + *usage);
         let (payer_usage, largest) = payers.into_iter().max_by_key(|(usage, _)| *usage)?;
-        let flows = lock(&self.flows).all();
+        let flows = locked(&self.flows).all();
         let own = flows.iter().filter_map(|flow| {
-            let billing = lock(&flow.billing).clone();
+            let billing = locked(&flow.billing).clone();
             let usage = billing.path.flow.usage.take();
             Arc::ptr_eq(&billing.path.payer, &largest).then_some((usage, flow, billing.payer))
         });

@@ -18,10 +18,11 @@ use tokio_util::task::AbortOnDropHandle;
 use super::pool::Pool;
 use super::priority::Priority;
 use super::units::{Atomic, Moment, Nanos, Units};
-use super::{Flow, Permit, Resource, Scheduler, lock};
+use super::{Flow, Permit, Resource, Scheduler};
 use crate::payer::Standing;
 use holdfast_base::blocking::blocking;
 use holdfast_base::mutant;
+use holdfast_base::sync::locked;
 
 /// The least cost of a step, so that every turn ends. On a simulated clock every step costs this.
 const MIN_STEP: Nanos = Nanos::from_micros(2);
@@ -147,7 +148,7 @@ impl Flow {
         work: BoxFuture<'static, ()>,
     ) -> impl Future<Output = ()> + Send {
         let priority = match purpose {
-            Purpose::Keeping => lock(&self.priority).start_task(self.scheduler.now()),
+            Purpose::Keeping => locked(&self.priority).start_task(self.scheduler.now()),
             Purpose::Other => Priority::default(),
         };
         let task = Task {

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use super::{Scheduler, lock};
+use super::Scheduler;
+use holdfast_base::sync::locked;
 
 /// The pause after a step, as a multiple of its duration. Long work then leaves two thirds of a processor to writes.
 const PAUSE_FACTOR: u32 = 2;
@@ -43,7 +44,7 @@ impl Pace {
 impl Scheduler {
     /// Ends a step that `took` this long. `revision` is that of the store.
     pub async fn give_way(&self, took: Duration, revision: i64) {
-        let pause = lock(&self.pace).after(took, self.clock.monotonic(), revision);
+        let pause = locked(&self.pace).after(took, self.clock.monotonic(), revision);
         match pause {
             Some(pause) => tokio::time::sleep(pause).await,
             None => tokio::task::yield_now().await,

@@ -8,13 +8,14 @@
 //! - openraft refused it, as it does while it is not sure of its leadership.
 //! - It was sent over a stream that broke, and the barrier of a later stream was applied ([`super::forward`]).
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use foldhash::HashMap;
 use tokio::sync::oneshot;
 
 use super::write_limit::Permit;
+use holdfast_base::sync::locked;
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{Rejection, Reply};
 
@@ -79,7 +80,7 @@ impl Inner {
 
 impl Calls {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.inner)
     }
 
     /// Opens call `id`. `sent`: how the caller sends it. `None` leaves that to [`Calls::send`].

@@ -29,7 +29,7 @@ use holdfast_state_machine::{
 
 use holdfast_grpc::connection::{Connection, call_memory};
 use holdfast_grpc::heartbeat::Heartbeat;
-use holdfast_grpc::large::{AnswerSize, BlockingPool};
+use holdfast_grpc::large::{self, AnswerSize};
 use holdfast_grpc::revocation::StreamRights;
 use holdfast_grpc::status::{self, LockRefusal};
 use holdfast_grpc::stopping::until_leaderless;
@@ -53,7 +53,6 @@ const ITEMS_PER_PLACE: usize = 16;
 pub struct LocksService {
     queues: QueueServices,
     streams: Arc<AtomicUsize>,
-    pool: BlockingPool,
     uplink: Arc<super::session::Uplink>,
     movable: Arc<super::session::MovableStreams>,
 }
@@ -63,7 +62,6 @@ impl LocksService {
         LocksService {
             queues,
             streams: Arc::default(),
-            pool: BlockingPool::default(),
             uplink: Arc::default(),
             movable: Arc::default(),
         }
@@ -326,7 +324,7 @@ impl Locks for LocksService {
         let places: usize = list.locks.iter().map(|lock| lock.queue.len()).sum();
         AnswerSize::of_items(places * ITEMS_PER_PLACE, 0).reserve(&memory).await?;
         let response = move || ResponseBuilder { node: &node }.list(list, &caller);
-        self.pool.respond(places <= MAX_INLINE_PLACES, response).await
+        large::respond(places <= MAX_INLINE_PLACES, response).await
     }
 
     async fn get(

@@ -14,7 +14,7 @@ use holdfast_raft::replica::Identity;
 use holdfast_raft::restored_log::LogStart;
 use holdfast_raft::types::PeerNode;
 use holdfast_sled_store::{Batch, Engine, StateDir};
-use holdfast_state_machine::{Fault, Machine, Pair, TokenDigits};
+use holdfast_state_machine::{Fault, Pair, TokenDigits};
 
 /// The engine's cache while the state is written.
 const CACHE_BYTES: usize = 8 << 20;
@@ -71,11 +71,6 @@ impl DataDirBuilder {
             self.unflushed_bytes = 0;
         }
         Ok(())
-    }
-
-    /// Loads the written state, as a member would at its start.
-    pub fn load(&self) -> Result<Machine, BuildError> {
-        Ok(Machine::load(self.engine.as_ref())?)
     }
 
     /// Finishes the directory for member `identity`, one of `members`, which are all voters. The log starts

@@ -9,8 +9,8 @@ use holdfast_base::types::{LeaseId, Timestamp};
 use holdfast_mvcc::{HashKv, Record, View};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
-    Alarm, Candidacy, ForcedRelease, GivenUpHold, Machine, PastJob, PastPlace, QueueKey,
-    ReleaseRequest, RequestState, RequestSummary, Want,
+    Alarm, Candidacy, ForcedRelease, GivenUpHold, Machine, PastJob, QueueKey, RequestState,
+    RequestSummary, Want,
 };
 
 /// The beginning of a queue.
@@ -172,16 +172,6 @@ impl Node {
     /// The newest release of a place with this token by another client.
     pub fn forced_release_of(&self, token: i64) -> Option<ForcedRelease> {
         self.replica.machine().forced_releases().find(|it| it.token == token).cloned()
-    }
-
-    /// The request to release the lock that `key` holds.
-    pub fn release_request(&self, key: &[u8]) -> Option<ReleaseRequest> {
-        self.replica.machine().place_info(key)?.release_request
-    }
-
-    /// The places that have left the queue `name`, newest first.
-    pub fn past_places(&self, name: &[u8]) -> Vec<PastPlace> {
-        self.replica.machine().past_places(name)
     }
 
     pub fn past_jobs(&self, name: &[u8]) -> Vec<PastJob> {

@@ -1,13 +1,13 @@
 //! Replaces the stored state: by one from another member, or after a defect of the engine by the one in memory.
 
 use std::io;
-use std::sync::PoisonError;
 
 use super::{Applier, Observed, RAFT_STATE_KEY, encode_state, position};
 use crate::snapshot::{RaftState, SnapshotData, stage};
 use crate::types::SnapshotMeta;
 use holdfast_base::blocking::blocking;
 use holdfast_base::mutant;
+use holdfast_base::sync::locked;
 use holdfast_base::vfs::DiskActivity;
 use holdfast_sled_store::Batch;
 use holdfast_state_machine::Machine;
@@ -19,7 +19,7 @@ impl Applier {
         if !self.writer.has_defect() {
             return Ok(());
         }
-        let image = self.machine.lock().unwrap_or_else(PoisonError::into_inner).own_image();
+        let image = locked(&self.machine).own_image();
         let (home, batch) = (self.home.clone(), state_batch(&self.state)?);
         self.writer.rewrite(self.state.applied.map_or(0, |applied| applied.index), move |work| {
             let mut staged = stage(image, &home, work)?;
@@ -93,7 +93,7 @@ impl Applier {
         self.state = state;
         self.freed_at_bytes = machine.turnover().added_bytes;
         let former = {
-            let mut shared = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut shared = locked(&self.machine);
             let former = shared.exchange(machine);
             if let Some(applied) = self.state.applied {
                 let membership = self.state.membership.clone();

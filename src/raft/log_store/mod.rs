@@ -34,7 +34,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -51,6 +51,7 @@ use self::recover::Recovered;
 use self::writer::{BatchLimit, Writer, WriterMetrics};
 use super::types::{LogEntry, LogId, Raft, Vote};
 use holdfast_base::metrics::Counter;
+use holdfast_base::sync::locked;
 use holdfast_base::vfs::{DiskActivity, Vfs};
 
 pub use self::queue::LogFault;
@@ -229,7 +230,7 @@ impl LogStore {
 
     /// The time since this process last finished saving a vote.
     pub(super) fn vote_age(&self) -> Option<Duration> {
-        self.inner.voted_at.lock().unwrap_or_else(PoisonError::into_inner).map(|at| at.elapsed())
+        locked(&self.inner.voted_at).map(|at| at.elapsed())
     }
 
     /// Whether `id` is in the log, or was the last purged entry.
@@ -325,7 +326,7 @@ impl Inner {
         self.shared.close();
         match &self.handle {
             WriterHandle::Thread(thread) => {
-                let thread = thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let thread = locked(&thread).take();
                 match thread.map(JoinHandle::join) {
                     None => Ok(()),
                     Some(Ok(result)) => result,
@@ -337,7 +338,7 @@ impl Inner {
                 if let WriterHandle::Task { wake, .. } = &self.handle {
                     wake.notify_one();
                 }
-                let writer = writer.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let writer = locked(&writer).take();
                 writer.map_or(Ok(()), |writer| finish(*writer, &self.shared))
             }
         }
@@ -361,7 +362,7 @@ fn inline(writer: Writer) -> InlineWriter {
 
 /// Runs all queued operations.
 fn run_inline(writer: &InlineWriter, shared: &Shared) {
-    let mut writer = writer.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut writer = locked(&writer);
     let Some(writer) = writer.as_mut() else { return };
     let operations = shared.take(usize::MAX);
     if !operations.is_empty() {
@@ -376,7 +377,7 @@ async fn run_simulated_writer(
     shared: Arc<Shared>,
     wake: Arc<Notify>,
 ) {
-    while writer.lock().unwrap_or_else(PoisonError::into_inner).is_some() {
+    while locked(&writer).is_some() {
         if shared.is_idle() {
             wake.notified().await;
             continue;
@@ -404,7 +405,7 @@ async fn run_simulated_writer(
 
 /// `None` once the writer is closed.
 fn with_writer<T>(writer: &InlineWriter, work: impl FnOnce(&mut Writer) -> T) -> Option<T> {
-    writer.lock().unwrap_or_else(PoisonError::into_inner).as_deref_mut().map(work)
+    locked(&writer).as_deref_mut().map(work)
 }
 
 #[allow(clippy::disallowed_methods, reason = "the log writer's thread; a simulation drives inline")]
@@ -543,7 +544,7 @@ impl RaftLogStorage<Raft> for LogStore {
         if !is_result {
             done.await.map_err(|_| io::Error::other("the raft log's writer ended"))??;
         }
-        *self.inner.voted_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *locked(&self.inner.voted_at) = Some(Instant::now());
         Ok(())
     }
 

@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use ::http::Request;
 use axum::Router;
-use futures::FutureExt;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tonic::server::NamedService;
@@ -266,8 +265,7 @@ macro_rules! client_services {
 client_services! {
     kv: KvServer<holdfast_etcd_api::kv::KvService> = |api| holdfast_etcd_api::kv::KvService::new(api.node.clone(), api.timings.clone());
     keys: KeysServer<holdfast_etcd_api::kv::KvService> = |api| holdfast_etcd_api::kv::KvService::new(api.node.clone(), api.timings.clone());
-    watch: WatchServer<holdfast_etcd_api::watch::GuardedWatchService> =
-        |api| holdfast_etcd_api::watch::GuardedWatchService { service: watch_service(api), node: api.node.clone() };
+    watch: WatchServer<holdfast_etcd_api::watch::WatchService> = watch_service;
     lock: LockServer<holdfast_lock::etcd_service::LockService> = |api| holdfast_lock::etcd_service::LockService::new(api.queues.clone());
     election: ElectionServer<holdfast_election::etcd_service::ElectionService> =
         |api| holdfast_election::etcd_service::ElectionService::new(api.queues.clone(), api.observed.clone());
@@ -301,7 +299,7 @@ client_services! {
 
 fn watch_service(api: &Api) -> holdfast_etcd_api::watch::WatchService {
     let node = &api.node;
-    let (header_node, auth_node, token_node) = (node.clone(), node.clone(), node.clone());
+    let (header_node, auth_node) = (node.clone(), node.clone());
     holdfast_etcd_api::watch::WatchService {
         hub: node.hub().clone(),
         store: node.store(),
@@ -310,10 +308,7 @@ fn watch_service(api: &Api) -> holdfast_etcd_api::watch::WatchService {
             let caller = callers::caller_now(&auth_node, metadata)?;
             Ok(caller.access()?.range(Right::Read, range)?)
         }),
-        wait_for_token: Arc::new(move |metadata| {
-            let (node, metadata) = (token_node.clone(), metadata.clone());
-            async move { callers::wait_for_token(&node, &metadata).await }.boxed()
-        }),
+        node: Some(node.clone()),
         stopping: node.replica.stopping(),
         max_request_bytes: node.limits().max_request_bytes,
         packed_events: Arc::default(),

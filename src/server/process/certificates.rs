@@ -119,17 +119,11 @@ impl Certificates {
 
     /// Of several uses of a file, returns the one that ends first.
     fn in_use(&self) -> BTreeMap<PathBuf, Expiry> {
-        let accepting = self
-            .ports
-            .iter()
-            .flat_map(|port| &port.acceptor)
-            .flat_map(|acceptor| acceptor.certificates());
-        let connecting = self
-            .ports
-            .iter()
-            .flat_map(|port| &port.connector)
-            .flat_map(|connector| connector.certificates());
-        let mut all: Vec<Expiry> = accepting.chain(connecting).collect();
+        let mut all = Vec::new();
+        for Port { acceptor, connector, .. } in &self.ports {
+            all.extend(acceptor.iter().flat_map(|it| it.config.certificates()));
+            all.extend(connector.iter().flat_map(|it| it.config.certificates()));
+        }
         all.sort_by_key(|expiry| std::cmp::Reverse(expiry.expires_at));
         all.into_iter().map(|expiry| (expiry.file.clone(), expiry)).collect()
     }
@@ -166,8 +160,8 @@ impl Port {
             Protocols::Tls(tls) | Protocols::Both(tls) => Some(tls.clone()),
             Protocols::Plain => None,
         });
-        acceptor.as_deref().inspect(|it| it.manage());
-        connector.as_deref().inspect(|it| it.manage());
+        acceptor.as_deref().inspect(|it| it.config.manage());
+        connector.as_deref().inspect(|it| it.config.manage());
         let tolerated = side.as_ref().map(Side::faults).unwrap_or_default();
         for fault in &tolerated {
             tracing::warn!(fault, "others may refuse this member's certificate");
@@ -181,7 +175,7 @@ impl Port {
             on_another_thread(async move || side.as_ref().map(Side::faults).unwrap_or_default())
                 .await;
         // A certificate that expires while it is in use has its own messages, and must not hold back other files.
-        let in_use = self.acceptor.iter().flat_map(|it| it.certificates());
+        let in_use = self.acceptor.iter().flat_map(|it| it.config.certificates());
         let now = holdfast_base::clock::SystemClock::new().wall_ms() / 1_000;
         let has_expired = in_use.take(1).any(|own| own.has_expired(now));
         let mut refused = &faults - &self.tolerated;
@@ -193,10 +187,10 @@ impl Port {
         if self.refused.is_empty() && self.accept_origin(has_expired).await {
             self.tolerated = faults;
             if let Some(acceptor) = &self.acceptor {
-                acceptor.reload().await;
+                acceptor.config.reload().await;
             }
             if let Some(connector) = &self.connector {
-                connector.reload().await;
+                connector.config.reload().await;
             }
         }
     }

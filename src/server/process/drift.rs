@@ -14,7 +14,7 @@ use futures::future::join_all;
 use super::check::{Findings, sides};
 use super::on_another_thread;
 use crate::config::{Config, InitialClusterState, flags};
-use crate::tls::{Connector, Dialer, Side};
+use crate::tls::Side;
 use holdfast_base::clock::{Clock, SystemClock, time_to_aligned_tick};
 use holdfast_base::sync::until_true;
 use holdfast_base::vfs::{OsVfs, replace_file};
@@ -106,10 +106,7 @@ pub(super) async fn find(config: &Config) -> Findings {
     }
     // `check::faults` reports the errors of these two steps.
     let Ok(Some(me)) = DataDir::identity(&OsVfs, &config.data_dir) else { return found };
-    let Ok(connector) = config.tls.outgoing.clone().map(Connector::new).transpose() else {
-        return found;
-    };
-    let dial: Arc<dyn Dial> = Arc::new(Dialer(connector.map(Arc::new)));
+    let Some(dial) = super::dialer(config) else { return found };
 
     let file = config.data_dir.join(FACTS_FILE);
     let mut facts = read_facts(&file, &me).unwrap_or_else(|error| {

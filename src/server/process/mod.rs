@@ -64,7 +64,7 @@ use crate::tls::{Connector, Dialer};
 use holdfast_base::clock::{SystemClock, SystemEntropy};
 use holdfast_base::memory::policy::{data_memory_limit, process_memory_limit};
 use holdfast_base::metrics::memory_limit_bytes;
-use holdfast_base::vfs::{OsVfs, UnsyncedVfs, Vfs, private};
+use holdfast_base::vfs::{OsVfs, UnsyncedVfs, private};
 use holdfast_node::{DataDir, Jwt, Platform, bootstrap};
 use holdfast_raft::replica::Limits;
 
@@ -126,8 +126,7 @@ async fn start(
     hangups: Signal,
 ) -> Result<Server<AcceptedStream>, ServerError> {
     let connector = config.tls.outgoing.clone().map(Connector::new).transpose()?.map(Arc::new);
-    let vfs: Arc<dyn Vfs> =
-        if config.fsync_enabled { Arc::new(OsVfs) } else { Arc::new(UnsyncedVfs) };
+    let vfs = Arc::new(if config.fsync_enabled { OsVfs } else { UnsyncedVfs });
     let platform = Platform { dial: Arc::new(Dialer(connector.clone())), vfs, ..platform() };
     let certificates = Certificates::new(config, &listeners, connector, platform.clock.as_ref())?;
     let (dial, listed, mut settings) = (platform.dial.clone(), settings(config), settings(config));
@@ -169,6 +168,12 @@ async fn start(
     };
     stored.map_err(bootstrap::StartError::Disk)?;
     names.map_or(Ok(server), |names| Err(ServerError::RanAlone(names)))
+}
+
+/// Connects to other members before this one has started. `None` if the TLS files have faults.
+fn dialer(config: &Config) -> Option<Arc<dyn holdfast_raft::dial::Dial>> {
+    let connector = config.tls.outgoing.clone().map(Connector::new).transpose().ok()?;
+    Some(Arc::new(Dialer(connector.map(Arc::new))))
 }
 
 fn metrics_ports(config: &Config, listeners: Vec<Listener>) -> MetricsPorts {

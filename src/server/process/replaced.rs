@@ -5,16 +5,13 @@
 //! Nothing is deleted, and the next start completes an interrupted move.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::{fs, io};
 
 use super::prepare::has_raft_state;
 use super::{ServerError, settings, wal_dir};
 use crate::config::Config;
-use crate::tls::{Connector, Dialer};
 use holdfast_base::vfs::{OsVfs, Vfs, create_dir_durably};
 use holdfast_node::{DataDir, StartError, is_replaced};
-use holdfast_raft::dial::Dial;
 
 /// What belongs to one member id. `member.json` comes last, because it names the id for the next attempt.
 const PARTS: [&str; 7] = [
@@ -36,10 +33,7 @@ pub(super) async fn set_data_aside(config: &Config) -> Result<(), ServerError> {
         return Ok(());
     }
     // The start itself reports faults of the certificates.
-    let Ok(connector) = config.tls.outgoing.clone().map(Connector::new).transpose() else {
-        return Ok(());
-    };
-    let dial: Arc<dyn Dial> = Arc::new(Dialer(connector.map(Arc::new)));
+    let Some(dial) = super::dialer(config) else { return Ok(()) };
     let stored = DataDir::identity(&OsVfs, data_dir).ok().flatten().map(|it| it.member_id);
     // A member that has never voted takes the new id with the directory as it is.
     if !is_replaced(&settings(config), stored, &dial).await

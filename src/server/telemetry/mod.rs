@@ -23,6 +23,7 @@ use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
 use holdfast_base::clock::Clock;
 
+use holdfast_base::sync::locked;
 use line::Line;
 use outputs::Outputs;
 pub(crate) use outputs::reopen_files;
@@ -164,7 +165,7 @@ impl Log {
     }
 
     fn repeats(&self) -> MutexGuard<'_, Repeats> {
-        self.repeats.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.repeats)
     }
 
     fn write_repeated(&self, repeated: Vec<(u64, Line)>) {

@@ -44,7 +44,7 @@ pub struct Accepted<S> {
 pub struct Acceptor {
     allowed: AllowedNames,
     cn_is_user: bool,
-    config: ReloadingConfig<ServerConfig>,
+    pub(crate) config: ReloadingConfig<ServerConfig>,
 }
 
 impl Acceptor {
@@ -58,21 +58,6 @@ impl Acceptor {
             cn_is_user,
             config: ReloadingConfig::new(move || config(&server_tls))?,
         })
-    }
-
-    /// The certificates in use: this member's own, and then its authorities.
-    pub fn certificates(&self) -> Vec<Expiry> {
-        self.config.certificates()
-    }
-
-    /// Leaves all reloads to the caller.
-    pub(crate) fn manage(&self) {
-        self.config.manage();
-    }
-
-    /// Reads the files again now.
-    pub async fn reload(&self) {
-        self.config.reload().await;
     }
 
     /// # Errors
@@ -104,7 +89,7 @@ impl Acceptor {
         else {
             return trust::with_remedy(error);
         };
-        let Some(own) = self.certificates().into_iter().next() else { return error };
+        let Some(own) = self.config.certificates().into_iter().next() else { return error };
         let why = match own.has_expired(UnixTime::now().as_secs()) {
             true => format!("it expired at {}", own.date()),
             false => format!("{alert:?}"),

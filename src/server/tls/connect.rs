@@ -37,7 +37,7 @@ pub struct ClientTls {
 /// Opens TLS connections and verifies the server's certificate.
 pub struct Connector {
     allowed: AllowedNames,
-    config: ReloadingConfig<ClientConfig>,
+    pub(crate) config: ReloadingConfig<ClientConfig>,
 }
 
 impl Connector {
@@ -49,30 +49,11 @@ impl Connector {
         Ok(Connector { allowed, config: ReloadingConfig::new(move || config(&client_tls))? })
     }
 
-    /// The certificates in use: this member's own, if it has one, and then its authorities.
-    pub fn certificates(&self) -> Vec<Expiry> {
-        self.config.certificates()
-    }
-
-    /// Leaves all reloads to the caller.
-    pub(crate) fn manage(&self) {
-        self.config.manage();
-    }
-
-    /// Reads the files again now.
-    pub async fn reload(&self) {
-        self.config.reload().await;
-    }
-
     /// # Errors
     ///
     /// Errors of the network; `InvalidData` if the server's certificate is not valid for `url`, or the server
     /// refuses this client.
-    pub async fn connect(&self, url: &Uri) -> io::Result<TlsStream<TcpStream>> {
-        self.secure(url, Tcp::connect(url)).await
-    }
-
-    async fn secure(
+    pub(super) async fn secure(
         &self,
         url: &Uri,
         plain: impl Future<Output = io::Result<TcpStream>>,

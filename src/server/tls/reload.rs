@@ -1,11 +1,12 @@
 //! TLS configurations that are rebuilt from their files regularly.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::{Expiry, TlsError};
+use holdfast_base::sync::locked;
 
 /// New files apply to new connections after at most this time.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,23 +50,23 @@ impl<C: Send + Sync + 'static> ReloadingConfig<C> {
     /// Returns a configuration from files that were read at most [`RELOAD_INTERVAL`] ago, if they were valid.
     pub async fn get(&self) -> Arc<C> {
         let is_outdated = {
-            let current = lock(&self.current);
+            let current = locked(&self.current);
             !current.is_managed && current.read_at.elapsed() >= RELOAD_INTERVAL
         };
         if is_outdated {
             self.reload().await;
         }
-        lock(&self.current).config.clone()
+        locked(&self.current).config.clone()
     }
 
     /// Leaves all reloads to the caller, which checks the files first.
     pub fn manage(&self) {
-        lock(&self.current).is_managed = true;
+        locked(&self.current).is_managed = true;
     }
 
-    /// The certificates of the current configuration.
+    /// The certificates of the current configuration: this member's own, if it has one, and then its authorities.
     pub fn certificates(&self) -> Vec<Expiry> {
-        lock(&self.current).certificates.clone()
+        locked(&self.current).certificates.clone()
     }
 
     /// Reloads the files. If they are invalid, logs an error and keeps the configuration. Completes even if the
@@ -73,11 +74,11 @@ impl<C: Send + Sync + 'static> ReloadingConfig<C> {
     #[allow(clippy::disallowed_methods, reason = "files are read; simulations have no TLS")]
     pub async fn reload(&self) {
         // Other callers use the current configuration meanwhile.
-        lock(&self.current).read_at = Instant::now();
+        locked(&self.current).read_at = Instant::now();
         let (load, current) = (self.load.clone(), self.current.clone());
         let task = tokio::task::spawn_blocking(move || {
             let (config, certificates) = load().map_err(|error| error.to_string())?;
-            let mut current = lock(&current);
+            let mut current = locked(&current);
             (current.config, current.certificates) = (Arc::new(config), certificates);
             Ok(())
         });
@@ -85,8 +86,4 @@ impl<C: Send + Sync + 'static> ReloadingConfig<C> {
             tracing::error!(error, "cannot load the new TLS files; still using the previous ones");
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

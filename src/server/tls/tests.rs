@@ -82,7 +82,11 @@ async fn handshake(acceptor: &Acceptor, client_tls: ClientTls) -> Result<Option<
     };
     let call = async {
         let mut received = String::new();
-        connector.connect(&url).await?.read_to_string(&mut received).await?;
+        connector
+            .secure(&url, holdfast_raft::dial::Tcp::connect(&url))
+            .await?
+            .read_to_string(&mut received)
+            .await?;
         Ok(received)
     };
     let met = async { tokio::join!(serve, call) };

@@ -106,7 +106,7 @@ impl LockHistory {
         for (key, value) in pairs {
             let key = schema::past_number(key).ok_or_else(|| codec::bad_key("past places", key))?;
             let (number, oldest, rows): StoredChunk<'_> =
-                encoding::decode_borrowed(value).map_err(corrupt)?;
+                encoding::decode(value).map_err(corrupt)?;
             let is_in_order = rows.is_sorted_by(|one, next| one.0 < next.0)
                 && rows.last().is_some_and(|(last, _)| u64::from(*last) < CHUNK_ROWS)
                 && number < u64::MAX / 2 / CHUNK_ROWS

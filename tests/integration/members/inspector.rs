@@ -231,7 +231,7 @@ async fn every_member_has_the_same_history_also_after_the_loss_of_the_leader() {
     call(&leader, "Locks/Release", acquire(&leader, "n").await).await;
     let mut held = acquire(&leader, "n").await;
     call(&leader, "Locks/Acquire", json!({ "name": encoded("n"), "wait_ms": 1 })).await;
-    let has_left = || (leader.node().past_places(b"n").len() == 2).then_some(());
+    let has_left = || (leader.node().past_jobs(b"n").len() == 2).then_some(());
     eventually(leader.node(), "the waiter leaves", has_left).await;
     (held["by"], held["reason"]) = (json!("ops"), json!("stuck"));
     call(&leader, "Locks/ForceRelease", held).await;

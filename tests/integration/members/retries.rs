@@ -233,7 +233,7 @@ async fn a_loss_is_not_recorded_as_a_release_whenever_its_caller_hangs_up() {
         let hold = polled_hold(node, &name, polls).await;
         let answer = hang_up_after(polls, hold.release_lost(GiveUpCause::Watchdog)).await;
         scene.calls(0).await;
-        let ends = Vec::from_iter(node.past_places(name.as_bytes()).iter().map(|it| it.end));
+        let ends = Vec::from_iter(node.past_jobs(name.as_bytes()).iter().map(|(it, _)| it.end));
         if let Some(answer) = answer {
             assert_eq!((answer.unwrap(), ends), (true, vec![End::Expired]));
             break;

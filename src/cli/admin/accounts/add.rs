@@ -87,9 +87,7 @@ async fn plan_role(caller: &mut Caller, name: &str, add: &Add) -> Result<RolePla
         return Ok(RolePlan::default());
     }
     if name == ROOT {
-        return Err("the role root covers all keys: add this user without --prefix"
-            .to_owned()
-            .into());
+        return Err("the role root covers all keys: add this user without --prefix".into());
     }
     let kind = if add.read_only { Type::Read } else { Type::Readwrite };
     let ranges = add.prefix.iter().map(|prefix| with_prefix(prefix.as_bytes()));

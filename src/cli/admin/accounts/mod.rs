@@ -53,9 +53,9 @@ pub(super) async fn auth(action: Auth) -> Result {
             }
             match grant_role(&mut caller, ROOT, ROOT).await {
                 Err(error) if error.is(Cause::UserNotFound) => {
-                    return Err("the user root does not exist: run `holdfast user add root` first"
-                        .to_owned()
-                        .into());
+                    return Err(
+                        "the user root does not exist: run `holdfast user add root` first".into()
+                    );
                 }
                 granted => granted?,
             }

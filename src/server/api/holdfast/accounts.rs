@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
-use tonic::metadata::MetadataMap;
-use tonic::{Extensions, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
-use holdfast_etcd_api::audit::Audit;
-use holdfast_grpc::callers;
+use super::administrator;
+use holdfast_etcd_api::audit::change_auth;
 use holdfast_grpc::status::{accounts_status, bad_rotation};
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::accounts_server::Accounts;
-use holdfast_node::{Caller, Node};
+use holdfast_node::Node;
 use holdfast_state_machine::{AuthChange, AuthRejection, Rejection};
 
 /// A longer time is probably a mistake in the unit, and the old password would stay unnoticed.
@@ -22,26 +21,6 @@ pub struct AccountsService {
 }
 
 impl AccountsService {
-    /// Also waits until this member has the present users.
-    async fn administrator(&self, metadata: &MetadataMap) -> Result<Caller, Status> {
-        self.node.reader.read_barrier().await.map_err(accounts_status)?;
-        let caller = callers::caller(&self.node, metadata).await.map_err(accounts_status)?;
-        caller.check_admin().map_err(accounts_status)?;
-        Ok(caller)
-    }
-
-    async fn change(
-        &self,
-        caller: Caller,
-        extensions: &Extensions,
-        change: AuthChange,
-    ) -> Result<(), Status> {
-        let audit = Audit::begin(&caller, extensions, (&change).into());
-        let applied = self.node.logins.change_auth(caller, change).await;
-        audit.end(applied.as_ref().map(|_| true));
-        applied.map(drop).map_err(accounts_status)
-    }
-
     async fn accounts(&self, only: Option<&str>) -> Result<Vec<pb::Account>, Status> {
         let auth = self.node.logins.auth();
         let old_logins = self.node.logins.old_logins().await.map_err(accounts_status)?;
@@ -74,7 +53,7 @@ impl Accounts for AccountsService {
     ) -> Result<Response<pb::Account>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         let pb::RotatePasswordRequest { name, password, keep_old_seconds } = request;
-        let caller = self.administrator(&metadata).await?;
+        let caller = administrator(&self.node, &metadata).await?;
         if password.is_empty() || !(1..=MAX_KEEP_DAYS * SECONDS_PER_DAY).contains(&keep_old_seconds)
         {
             return Err(bad_rotation(MAX_KEEP_DAYS));
@@ -88,7 +67,7 @@ impl Accounts for AccountsService {
             let name = name.clone();
             let change =
                 AuthChange::UserRotatePassword { name, password_hash, old_ends_unix_seconds };
-            self.change(caller, &extensions, change).await?;
+            change_auth(&self.node, caller, &extensions, change).await.map_err(accounts_status)?;
         }
         self.account(&name).await.map(Response::new)
     }
@@ -99,9 +78,9 @@ impl Accounts for AccountsService {
     ) -> Result<Response<pb::Account>, Status> {
         let (metadata, extensions, pb::AllowBackupsRequest { name, allowed }) =
             request.into_parts();
-        let caller = self.administrator(&metadata).await?;
+        let caller = administrator(&self.node, &metadata).await?;
         let change = AuthChange::UserAllowBackups { name: name.clone(), allowed };
-        self.change(caller, &extensions, change).await?;
+        change_auth(&self.node, caller, &extensions, change).await.map_err(accounts_status)?;
         self.account(&name).await.map(Response::new)
     }
 
@@ -109,7 +88,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<pb::ListAccountsRequest>,
     ) -> Result<Response<pb::ListAccountsResponse>, Status> {
-        self.administrator(request.metadata()).await?;
+        administrator(&self.node, request.metadata()).await?;
         let accounts = match request.get_ref().name.as_str() {
             "" => self.accounts(None).await?,
             name => vec![self.account(name).await?],

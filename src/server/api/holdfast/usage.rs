@@ -6,13 +6,12 @@ use std::sync::Arc;
 
 use futures::future::{join_all, try_join_all};
 use tokio::sync::Semaphore;
-use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
+use super::administrator;
 use holdfast_base::types::LeaseId;
 use holdfast_base::types::text::escaped;
 use holdfast_etcd_api::audit::{Audit, Subject};
-use holdfast_grpc::callers;
 use holdfast_grpc::connection::{Connection, call_memory};
 use holdfast_grpc::large::AnswerSize;
 use holdfast_grpc::status::{LockRefusal, bad_revocation, holdfast_status};
@@ -41,14 +40,6 @@ pub(crate) struct UsageService {
 impl UsageService {
     pub(crate) fn new(node: Arc<Node>) -> UsageService {
         UsageService { node, walks: Semaphore::new(MAX_RUNNING_WALKS) }
-    }
-
-    /// Also waits until this member has the present state.
-    async fn administrator(&self, metadata: &MetadataMap) -> Result<Caller, Status> {
-        self.node.reader.read_barrier().await.map_err(holdfast_status)?;
-        let caller = callers::caller(&self.node, metadata).await.map_err(holdfast_status)?;
-        caller.check_admin().map_err(holdfast_status)?;
-        Ok(caller)
     }
 
     /// Returns a note for each member whose connections are missing.
@@ -88,7 +79,7 @@ impl Usage for UsageService {
         request: Request<pb::MeasureRequest>,
     ) -> Result<Response<pb::MeasureResponse>, Status> {
         let (metadata, _, pb::MeasureRequest { prefix }) = request.into_parts();
-        let caller = self.administrator(&metadata).await?;
+        let caller = administrator(&self.node, &metadata).await?;
         if prefix.len() > MAX_PREFIX_BYTES {
             return Err(
                 LockRefusal::TextTooLong { what: "the prefix", max: MAX_PREFIX_BYTES }.into()
@@ -127,7 +118,7 @@ impl Usage for UsageService {
     ) -> Result<Response<pb::UserLeasesResponse>, Status> {
         check_size(&self.node, request.get_ref())?;
         let (metadata, extensions, pb::UserLeasesRequest { user }) = request.into_parts();
-        let caller = self.administrator(&metadata).await?;
+        let caller = administrator(&self.node, &metadata).await?;
         let _turn = self.walks.acquire().await.expect("it is never closed");
         let found = self.node.user_leases(&user).await.map_err(holdfast_status)?;
         let ids_bytes = ID_BYTES * (found.lock_leases.len() + found.other_leases.len());
@@ -155,7 +146,7 @@ impl Usage for UsageService {
         request: Request<pb::RevokeLeasesRequest>,
     ) -> Result<Response<pb::RevokeLeasesResponse>, Status> {
         let (metadata, extensions, pb::RevokeLeasesRequest { user, leases }) = request.into_parts();
-        let caller = self.administrator(&metadata).await?;
+        let caller = administrator(&self.node, &metadata).await?;
         if leases.len() > MAX_REVOKED_LEASES {
             return Err(bad_revocation(MAX_REVOKED_LEASES));
         }

@@ -6,7 +6,6 @@
 use tonic::Status;
 
 use holdfast_base::metrics::{Counter, Kind, Page, Process};
-use holdfast_base::types::MemberId;
 use holdfast_fairness::budget::Budget;
 use holdfast_lock::QueueServices;
 use holdfast_node::{CertificateExpiry, ChangeFailure, Drift, Node, NodeStats};
@@ -16,6 +15,7 @@ use holdfast_etcd_api::send_times::SendTimes;
 use holdfast_etcd_api::timings::Timings;
 use holdfast_etcd_api::version::{ETCD_VERSION, cluster_version};
 use holdfast_grpc::call_metrics::CallMetrics;
+use holdfast_raft::traffic::PeerTraffic;
 
 /// Formats all metrics with their current values.
 pub fn page(
@@ -138,7 +138,7 @@ fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
         help,
         holdfast_base::metrics::DROPPED_LOG_LINES.get(),
     );
-    let id = hex(node.identity().member_id);
+    let id = node.identity().member_id.to_string();
     info_gauge(page, "etcd_server_id", "This member's id.", ("server_id", &id));
     let label = ("server_version", ETCD_VERSION);
     info_gauge(page, "etcd_server_version", "The API's version.", label);
@@ -181,7 +181,7 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
     let mut family = page.family("holdfast_alarm", Kind::GAUGE, help);
     for alarm in &stats.alarms {
         let name = alarm.kind.name();
-        family.sample(&[("alarm", name), ("member_id", &hex(alarm.member))], 1);
+        family.sample(&[("alarm", name), ("member_id", &alarm.member.to_string())], 1);
     }
     let name = "holdfast_disk_free_bytes";
     page.gauge(name, "Free space on the data directory's disk.", stats.disk.free_bytes);
@@ -284,53 +284,37 @@ fn disk(page: &mut Page, node: &Node) {
 }
 
 fn peers(page: &mut Page, node: &Node, stats: &NodeStats) {
-    let me = hex(node.identity().member_id);
+    let me = node.identity().member_id.to_string();
     let mut family =
         page.family("etcd_network_known_peers", Kind::GAUGE, "1 for each other member.");
     for (id, _) in &stats.peers {
-        family.sample(&[("Local", &me), ("Remote", &hex(*id))], 1);
+        family.sample(&[("Local", &me), ("Remote", &id.to_string())], 1);
     }
     let help = "Whether the other member responds to this one.";
     let mut family = page.family("etcd_network_active_peers", Kind::GAUGE, help);
     for (id, is_active) in &stats.peers {
-        family.sample(&[("Local", &me), ("Remote", &hex(*id))], u8::from(*is_active));
+        family.sample(&[("Local", &me), ("Remote", &id.to_string())], u8::from(*is_active));
     }
-    let peers: Vec<_> =
-        node.replica.traffic().all().into_iter().map(|(id, traffic)| (hex(id), traffic)).collect();
+    let peers = node.replica.traffic().all();
     let name = "etcd_server_heartbeat_send_failures_total";
     let late = node.replica.meters().late_heartbeats.get();
     page.counter(name, "Heartbeats that this member, as the leader, sent too late.", late);
-    let mut family = page.family(
-        "etcd_network_peer_sent_bytes_total",
-        Kind::COUNTER,
-        "Bytes of messages to another member.",
-    );
+    let mut counter = |name, label, help, count: fn(&PeerTraffic) -> &Counter| {
+        let mut family = page.family(name, Kind::COUNTER, help);
+        for (id, traffic) in &peers {
+            family.sample(&[(label, &id.to_string())], count(traffic).get());
+        }
+    };
+    let name = "etcd_network_peer_sent_bytes_total";
+    counter(name, "To", "Bytes of messages to another member.", |it| &it.sent_bytes);
+    let name = "etcd_network_peer_received_bytes_total";
+    counter(name, "From", "Bytes of messages from another member.", |it| &it.received_bytes);
+    let name = "etcd_network_peer_sent_failures_total";
+    counter(name, "To", "Failed calls to another member.", |it| &it.sent_failures);
+    let name = "etcd_network_peer_round_trip_time_seconds";
+    let mut family = page.family(name, Kind::HISTOGRAM, "Round-trip time of heartbeats.");
     for (id, traffic) in &peers {
-        family.sample(&[("To", id)], traffic.sent_bytes.get());
-    }
-    let mut family = page.family(
-        "etcd_network_peer_received_bytes_total",
-        Kind::COUNTER,
-        "Bytes of messages from another member.",
-    );
-    for (id, traffic) in &peers {
-        family.sample(&[("From", id)], traffic.received_bytes.get());
-    }
-    let mut family = page.family(
-        "etcd_network_peer_sent_failures_total",
-        Kind::COUNTER,
-        "Failed calls to another member.",
-    );
-    for (id, traffic) in &peers {
-        family.sample(&[("To", id)], traffic.sent_failures.get());
-    }
-    let mut family = page.family(
-        "etcd_network_peer_round_trip_time_seconds",
-        Kind::HISTOGRAM,
-        "Round-trip time of heartbeats.",
-    );
-    for (id, traffic) in &peers {
-        family.histogram(&[("To", id)], &traffic.round_trip);
+        family.histogram(&[("To", &id.to_string())], &traffic.round_trip);
     }
 }
 
@@ -362,8 +346,4 @@ fn write_counters(page: &mut Page, counters: &[(&'static str, &str, &Counter)]) 
 /// Adds an info metric: a gauge that is always 1 and carries its information in a label.
 fn info_gauge(page: &mut Page, name: &'static str, help: &str, label: (&str, &str)) {
     page.family(name, Kind::GAUGE, help).sample(&[label], 1);
-}
-
-fn hex(id: MemberId) -> String {
-    format!("{:x}", id.0)
 }

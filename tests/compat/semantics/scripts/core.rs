@@ -64,7 +64,7 @@ impl Core {
             store: machine.store(),
             header: Arc::new(header),
             authorize: Arc::new(|_, _| Ok(())),
-            wait_for_token: Arc::new(|_| Box::pin(async {})),
+            node: None,
             stopping: stopping.subscribe(),
             max_request_bytes: MAX_REQUEST_BYTES,
             packed_events: Arc::default(),

@@ -39,7 +39,6 @@ use tonic::Status;
 use holdfast_grpc::connection::Connection;
 use holdfast_grpc::dispatch::Services;
 use holdfast_grpc::grant_tracker::GrantTracker;
-use holdfast_grpc::large::BlockingPool;
 use holdfast_grpc::request_head::is_grpc;
 use holdfast_grpc::request_head::is_json;
 use holdfast_grpc::{gate, status};
@@ -61,14 +60,13 @@ pub struct Gateway {
     node: Arc<Node>,
     services: Arc<dyn Services>,
     max_json_bytes: usize,
-    pool: BlockingPool,
 }
 
 impl Gateway {
     /// Uses `services`, which accept messages of up to `receive_bytes`.
     pub fn new(node: Arc<Node>, services: Arc<dyn Services>, receive_bytes: usize) -> Gateway {
         let max_json_bytes = receive_bytes.saturating_mul(JSON_FACTOR);
-        Gateway { node, services, max_json_bytes, pool: BlockingPool::default() }
+        Gateway { node, services, max_json_bytes }
     }
 
     /// The routes of etcd's API.
@@ -176,15 +174,14 @@ impl Gateway {
             connection.grant_tracker = GrantTracker::default();
             connection.memory.expect_json();
         }
-        let (max_bytes, pool) = (self.max_json_bytes, self.pool.clone());
-        let call = request::read_call(method, request, max_bytes, pool).await?;
+        let call = request::read_call(method, request, self.max_json_bytes).await?;
         let grpc_response = match self.services.call(method.service, call) {
             Ok(future) => future.await.unwrap_or_else(|never| match never {}),
             Err(_) => return Err(status::unknown_json_path()),
         };
         let (head, body) = grpc_response.into_parts();
         let messages = Messages::new(&head.headers, body, deadline);
-        let writer = response::Writer { message: method.output, pool: self.pool.clone() };
+        let writer = response::Writer { message: method.output };
         if method.server_streaming {
             Ok(response::stream(&head.headers, messages, writer).await)
         } else {

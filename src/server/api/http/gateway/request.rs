@@ -13,7 +13,7 @@ use tonic::Status;
 use holdfast_etcd_api::fence::{FENCE, FENCE_BINARY, SHARED_FENCE, SHARED_FENCE_BINARY};
 use holdfast_grpc::call_metrics::timeout;
 use holdfast_grpc::connection::call_memory;
-use holdfast_grpc::large::BlockingPool;
+use holdfast_grpc::large;
 use holdfast_grpc::status;
 use holdfast_lock::etcd_service::OWNER;
 
@@ -55,20 +55,18 @@ pub async fn read_call(
     method: &'static Method,
     request: Request<Body>,
     max_json_bytes: usize,
-    pool: BlockingPool,
 ) -> Result<Request<tonic::body::Body>, Status> {
     let (mut head, body) = request.into_parts();
     let mut documents = Documents::new(body, max_json_bytes).within(call_memory(&head.extensions));
     let first = match documents.next().await {
-        Some(document) => Some(frame(method, document?, &pool).await?),
+        Some(document) => Some(frame(method, document?).await?),
         // An empty body means an empty message, or a stream without messages.
         None if method.client_streaming => None,
         None => Some(Bytes::from_static(&[0; PREFIX_BYTES])),
     };
     let body = if method.client_streaming {
-        let rest = stream::unfold((documents, pool), async |(mut documents, pool)| {
-            let frame = next_frame(method, &mut documents, &pool).await?;
-            Some((frame, (documents, pool)))
+        let rest = stream::unfold(documents, async |mut documents| {
+            Some((next_frame(method, &mut documents).await?, documents))
         });
         Body::from_stream(stream::iter(first.map(Ok)).chain(rest))
     } else {
@@ -86,13 +84,12 @@ pub async fn read_call(
 async fn next_frame(
     method: &'static Method,
     documents: &mut Documents,
-    pool: &BlockingPool,
 ) -> Option<Result<Bytes, Status>> {
     let document = match documents.next().await? {
         Ok(document) => document,
         Err(error) => return Some(Err(error)),
     };
-    match frame(method, document, pool).await {
+    match frame(method, document).await {
         Ok(frame) => Some(Ok(frame)),
         // As in etcd, an invalid message ends the requests but not the responses.
         Err(_) => documents.finish().await.err().map(Err),
@@ -124,11 +121,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Converts `document` into an encoded message with its prefix.
-async fn frame(
-    method: &'static Method,
-    document: Bytes,
-    pool: &BlockingPool,
-) -> Result<Bytes, Status> {
+async fn frame(method: &'static Method, document: Bytes) -> Result<Bytes, Status> {
     let is_small = document.len() <= MAX_INLINE_BYTES;
     let frame = move || {
         super::misread::check(method, &document).map_err(status::misread_json)?;
@@ -138,5 +131,5 @@ async fn frame(
         frame[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
         Ok(frame.into())
     };
-    if is_small { frame() } else { pool.run(move |_| frame()).await? }
+    if is_small { frame() } else { large::run(move |_| frame()).await? }
 }

@@ -10,7 +10,7 @@ use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, WWW_AUTHENTICATE};
 use http::{HeaderMap, StatusCode};
 use tonic::{Code, Status};
 
-use holdfast_grpc::large::BlockingPool;
+use holdfast_grpc::large;
 use holdfast_grpc::status;
 use holdfast_messages::pb::holdfastpb::Reason;
 use holdfast_messages::reason;
@@ -24,7 +24,6 @@ use holdfast_messages::pb::schema::Message;
 #[derive(Clone)]
 pub struct Writer {
     pub message: &'static Message,
-    pub pool: BlockingPool,
 }
 
 impl Writer {
@@ -37,7 +36,7 @@ impl Writer {
             write(kind, &message, &mut json).map_err(|_| status::mismatched_reply())?;
             Ok(json)
         };
-        if is_small { write() } else { self.pool.run(move |_| write()).await? }
+        if is_small { write() } else { large::run(move |_| write()).await? }
     }
 
     /// One line of a stream.
