@@ -97,7 +97,7 @@ const DEFAULT_DRAIN_MS = 7_000;
 /** After the cluster has refused a candidate. */
 const CAMPAIGN_PAUSE_MS = 1_000;
 
-/** Connects to the cluster, and checks its release and the login. A process needs one client. */
+/** Connects to the cluster, and checks its release and credentials. A process needs one client. */
 export function connect(options: Options = {}): Promise<Client> {
   return Client.connect(options);
 }
@@ -167,8 +167,8 @@ export class Client implements AsyncDisposable {
    * Campaigns for `name`, and runs `work` in each term. A loss or a request to release stops the
    * work, and the loop campaigns again when that has ended.
    *
-   * It ends as work does that was not told to stop, at a cancellation or a close, and at a wrong
-   * login, right or argument.
+   * It ends as work does that was not told to stop, at a cancellation or a close, and on bad
+   * credentials, permissions or arguments.
    */
   lead<T>(name: string, work: Work<Term, T>): Promise<T>;
   lead<T>(name: string, options: LeadOptions, work: Work<Term, T>): Promise<T>;
@@ -201,7 +201,7 @@ export class Client implements AsyncDisposable {
    * work, or with `Exhausted`, `Unrecorded`, `LockLost` or `Busy`. If the work returns a child
    * process, or an array of promises or processes, the call waits for those, and fails with them.
    *
-   * It waits for room in a full store: for the whole wait if `waitMs` or `retryPauseMs` is set, and
+   * It waits for space in a full store: for the whole wait if `waitMs` or `retryPauseMs` is set, and
    * otherwise for a minute.
    */
   once<T>(name: string, id: string, work: Work<Attempt, T>): Promise<Done<T>>;
@@ -533,7 +533,7 @@ async function run<T>(hold: Hold, work: Work<Hold, T>): Promise<Ending<T>> {
   return { ...ending, isStopped: isStopped || loss !== undefined, loss };
 }
 
-/** Work that returns after it was told to stop may have given up half way, so that is no success. */
+/** Work that returns after it was told to stop may have given up half way, so it has failed. */
 function resultOf<T>(hold: Hold, ending: Ending<T>): T {
   const { loss } = ending;
   if (!("error" in ending)) {

@@ -30,7 +30,7 @@ pub enum ClientError {
     NoPassword(String),
     #[error("{0}")]
     Password(String),
-    #[error("the cluster is out of reach: {0}")]
+    #[error("the cluster is unreachable: {0}")]
     Unreachable(String),
     #[error("{}", endpoints::rejection_message(.0))]
     Refused(Status),

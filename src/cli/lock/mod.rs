@@ -231,7 +231,7 @@ fn not_acquired(error: Error, wanted: &Wanted, options: &HoldOptions, has_waited
         }
         // Neither `--quiet` nor `--busy-exit-code` hides what an operator has done.
         Error::Lost(loss) => failed(
-            format_args!("{} not acquired: its place was {}", wanted.text(), loss.reason),
+            format_args!("{} not acquired: its queue entry was {}", wanted.text(), loss.reason),
             EXIT_NOT_ACQUIRED,
         ),
         Error::Exhausted(_) => failed(error, EXIT_EXHAUSTED),

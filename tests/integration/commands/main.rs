@@ -336,7 +336,7 @@ async fn an_unreachable_cluster_has_its_own_exit_code() {
         let output = run(&at, arguments).await;
         assert_eq!(code(&output), Some(76));
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(text.starts_with("holdfast: the cluster is out of reach: "), "{text}");
+        assert!(text.starts_with("holdfast: the cluster is unreachable: "), "{text}");
         assert!(at.split(',').all(|address| text.contains(address)), "{text}");
         assert_eq!(text.lines().count(), 1, "{text}");
     }

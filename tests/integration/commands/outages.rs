@@ -82,10 +82,7 @@ async fn waiters_keep_their_places_through_an_outage_that_is_longer_than_their_t
         let mut messages = BufReader::new(queue.commands[1].child.stderr.take().unwrap()).lines();
         let message =
             timeout(LIMIT, messages.next_line()).await.expect("a message").unwrap().unwrap();
-        assert!(
-            message.contains("out of reach") && message.ends_with("still waiting"),
-            "{message}"
-        );
+        assert!(message.contains("unreachable") && message.ends_with("still waiting"), "{message}");
     }
     sleep(Duration::from_secs(4)).await;
     cluster.restart(0).await;

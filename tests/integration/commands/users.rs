@@ -136,7 +136,7 @@ async fn an_existing_role_is_used_only_if_no_user_gains_more_than_was_asked_for(
 async fn a_doubtful_prefix_gets_a_warning() {
     let (_cluster, at) = member().await;
     let shell = Shell::new(at);
-    assert_has(&shell.notes("user add a --no-password --prefix app/*").await, "no wildcard");
+    assert_has(&shell.notes("user add a --no-password --prefix app/*").await, "not a wildcard");
     assert_has(&shell.notes("user add b --no-password --prefix re").await, "'re/'");
     assert_has(&shell.notes("role grant-permission a read re --prefix").await, "'re/'");
 }

@@ -107,7 +107,7 @@ export class Caller {
         cancelTimer = clock.at(dueAt + patience, watch);
         return;
       }
-      this.lane.noteFailure(link, { kind: "failure", text: "it does not answer" }, patience);
+      this.lane.noteFailure(link, { kind: "failure", text: "it does not respond" }, patience);
       if (!call.isWrite) stop.abort();
     };
     watch();
@@ -157,6 +157,6 @@ export class Caller {
 
   #timeoutError(): Error {
     const { failure } = this.lane;
-    return new Unavailable(`no member has answered in time${failure ? `: ${failure.text}` : ""}`);
+    return new Unavailable(`no member has responded in time${failure ? `: ${failure.text}` : ""}`);
   }
 }

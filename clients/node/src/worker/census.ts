@@ -29,7 +29,7 @@ export async function findCluster(settings: Settings, dial: Dial, clock: Clock):
   const began = clock.now();
   const endAt = began + timeoutMs;
   const limits = { endAt, stragglingMs: timeoutMs / STRAGGLERS };
-  let error: Error = new Unavailable(`no member has answered in time: ${endpoints.join(", ")}`);
+  let error: Error = new Unavailable(`no member has responded in time: ${endpoints.join(", ")}`);
   let hasAnswer = false;
   while (clock.now() < endAt) {
     const { answers, error: latest } = await askAll(asked, needed, limits, dial, clock);
@@ -84,11 +84,11 @@ function connectionError(endpoint: string, error: unknown): Error {
   // A port with TLS accepts a plain connection, and then breaks it.
   const mayNeedTls = endpoint.startsWith("http:") && !(error instanceof NotSent);
   const advice = mayNeedTls ? "; the member may need https, or a proxy's port lacks HTTP/2" : "";
-  return new Unavailable(`no member has answered: ${endpoint}: ${messageOf(error)}${advice}`);
+  return new Unavailable(`no member has responded: ${endpoint}: ${messageOf(error)}${advice}`);
 }
 
 function namelessError(endpoint: string, status: number): Error {
-  const text = `${endpoint} names no cluster, but answers with HTTP ${status}`;
+  const text = `${endpoint} names no cluster, but responds with HTTP ${status}`;
   if (status >= 500) return new Unavailable(text);
   return new Unsupported(`${text}: the endpoint is not a member of Holdfast`);
 }

@@ -90,7 +90,7 @@ function hostOf(endpoint: string, trust: () => Promise<SecureContext>): Host {
       // Only a socket that could use all addresses shows that they are out of date.
       if (!address && !signal.aborted) name.isReachable = false;
       if (!UNTRUSTED.test((error as NodeJS.ErrnoException).code ?? "")) throw error;
-      throw new Error(`${messageOf(error)}: give the authority as cacert, or set ETCDCTL_CACERT`);
+      throw new Error(`${messageOf(error)}: pass the members' CA as cacert, or set ETCDCTL_CACERT`);
     } finally {
       clearTimeout(timer);
     }

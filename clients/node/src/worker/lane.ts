@@ -212,7 +212,7 @@ export class Lane {
     this.#kept.delete(endpoint);
     if (!kept?.isOpen) kept?.retire();
     const connection = kept?.isOpen ? kept : dial(endpoint);
-    const abandon = () => attempt.stop.abort(new Error("it does not answer"));
+    const abandon = () => attempt.stop.abort(new Error("it does not respond"));
     const cancelTimer = clock.at(clock.now() + ATTEMPT_MS, abandon);
     const failure = await this.#question(attempt, connection);
     cancelTimer();

@@ -35,7 +35,7 @@ const TRUSTED = 0.95;
 const MAX_WITHDRAWAL_MS = 5_000;
 /** The application can fill the pool in which Node writes files, and the grant ages meanwhile. */
 const MAX_NOTE_MS = 100;
-const LEFT_BEHIND = "a lock or a place in a queue is left to its TTL";
+const LEFT_BEHIND = "a lock or a queue entry is left to its TTL";
 
 export interface Tools {
   settings: Pick<Settings, "ttlMs" | "graceMs" | "timeoutMs" | "owner" | "reapFolder">;
@@ -147,7 +147,7 @@ export class Locks {
   async drain(patienceMs: number): Promise<void> {
     const { clock, caller } = this.#tools;
     const isDone = await isDoneBy(clock, clock.now() + patienceMs, Promise.all(this.#background));
-    const cause = caller.lane.failure?.text ?? "no member answers";
+    const cause = caller.lane.failure?.text ?? "no member responds";
     if (!isDone) throw new Unavailable(`${LEFT_BEHIND}: ${cause}`);
   }
 
@@ -224,7 +224,7 @@ export class Locks {
         fullSince ??= now;
         const givesUpAt = Math.min(fullSince + fullStoreMs, waitUntil);
         if (!(error instanceof StoreFull) || now >= givesUpAt) throw error;
-        if (isNews) log("refused", `${name} waits for room in the store: ${error.message}`);
+        if (isNews) log("refused", `${name} waits for free space in the store: ${error.message}`);
         const retryAt = now + backoff(now - fullSince, Infinity, settings.ttlMs);
         await pauseUntil(clock, Math.min(retryAt, givesUpAt), call.signal);
       }

@@ -161,7 +161,8 @@ export class Renewer {
     if (verdict.kind === "failure") return this.#fail(link, verdict);
     const answers = verdict.kind === "answer" ? verdict.body.holds : undefined;
     if (answers?.length !== places.length) {
-      const text = verdict.kind === "refusal" ? verdict.error.message : "the answer is incomplete";
+      const text =
+        verdict.kind === "refusal" ? verdict.error.message : "the response is incomplete";
       return this.#fail(link, { kind: "failure", text });
     }
     this.#tookMs = this.#clock.now() - sentAt;

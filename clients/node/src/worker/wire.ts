@@ -138,11 +138,11 @@ export function judge(request: Request, response: Response): Verdict {
 /** With one exception, only a proxy answers without JSON. */
 function judgeText({ status, body }: Response): Verdict {
   if (body.message?.startsWith("CommonName of client")) {
-    const text = "keys need a login by password, because their routes accept no certificate";
+    const text = "keys need authentication by password, because their routes accept no certificate";
     return { kind: "refusal", error: new Unauthenticated(text) };
   }
   if (status === 413) return { kind: "refusal", error: new Refused("the request is too large") };
-  return { kind: "failure", text: `a proxy answers with HTTP ${status}`, mayBeProcessed: true };
+  return { kind: "failure", text: `a proxy responds with HTTP ${status}`, mayBeProcessed: true };
 }
 
 function refusalOfLocks({ error = "" }: Body): typeof HoldfastError | undefined {

@@ -89,7 +89,7 @@ class Calls:
         except errors.Unavailable as error:
             if error is late and self._connection:
                 self._leave(self._connection)
-            why = f"no answer within {settings.timeout} s: " * (error is late) + self.trouble
+            why = f"no response within {settings.timeout} s: " * (error is late) + self.trouble
             if in_doubt:
                 raise errors.OutcomeUnknown(f"the write may or may not apply: {why}") from None
             raise errors.Unavailable(why) from None

@@ -391,7 +391,7 @@ class Engine:
         while self._waiting_jobs:
             job, due = next(iter(self._waiting_jobs.items()))
             if self.calls.loop.time() >= due:
-                job.resolve(errors.Unavailable("earlier calls of this client are not answered"))
+                job.resolve(errors.Unavailable("earlier calls of this client have no response yet"))
             elif len(self._counted) < _MOST_CALLS:
                 self._counted.add(job)
                 self._tasks[job] = Task(self.calls.loop, self._perform(job))

@@ -191,7 +191,7 @@ class Connection:
         while len(self._received) >= _FRAME_HEAD_BYTES:
             length = int.from_bytes(self._received[:3])
             if length > self.h2.max_inbound_frame_size:
-                raise OSError("the answer is not HTTP/2: check the port, and http:// or https://")
+                raise OSError("the response is not HTTP/2: check the port, and http:// or https://")
             if len(self._received) < (size := _FRAME_HEAD_BYTES + length):
                 # On a slow link, a whole frame can take longer than a call's patience.
                 if stream := self.streams.get(int.from_bytes(self._received[5:_FRAME_HEAD_BYTES])):
@@ -335,7 +335,7 @@ class Stream:
         while len(received) >= _MESSAGE_HEAD_BYTES:
             size = _MESSAGE_HEAD_BYTES + int.from_bytes(received[:_MESSAGE_HEAD_BYTES])
             if size > _LARGEST_ANSWER_BYTES:
-                self.end(errors.TooLarge(f"an answer has more than {_LARGEST_ANSWER_BYTES} bytes"))
+                self.end(errors.TooLarge(f"a response has more than {_LARGEST_ANSWER_BYTES} bytes"))
             if len(received) < size:
                 break
             self._messages.append(bytes(memoryview(received)[_MESSAGE_HEAD_BYTES:size]))

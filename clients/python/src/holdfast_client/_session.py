@@ -108,7 +108,7 @@ class Session:
         if self._refusal:
             raise self._refusal
         if self.trouble:
-            raise errors.Unavailable(f"no answer within {timeout} s: {self.trouble}")
+            raise errors.Unavailable(f"no response within {timeout} s: {self.trouble}")
         return self.lease
 
     def _is_away(self) -> bool:

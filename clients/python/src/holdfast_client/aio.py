@@ -260,7 +260,7 @@ class _WorkScope(Held):
 
 
 class Lock(BaseLock):
-    """A request for locks. Each `async with` statement acquires it anew, and gives a `Held`.
+    """A request for locks. Each `async with` statement acquires it again, and yields a `Held`.
 
     Tasks may share the object, and then exclude each other as processes do.
     """
@@ -436,7 +436,7 @@ class Client(BaseClient[Lock], _Keys):
     ) -> Callable[[Callable[P, Awaitable[T]]], Callable[P, Coroutine[Any, Any, T]]]:
         """Returns a decorator that runs each call of an async function under an exclusive lock.
 
-        `name` may refer to its arguments, as in "invoice/{number}". `current()` gives the guard.
+        `name` may refer to its arguments, as in "invoice/{number}". `current()` returns the guard.
         """
 
         def decorate(function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
@@ -565,8 +565,8 @@ class Client(BaseClient[Lock], _Keys):
         moves. Work that returns earlier runs again after a second. An exception of the work stops
         all shards, and is raised here; several are raised as a group.
 
-        A shard has one owner at a time, and few move when a member comes or goes. All members
-        must give the same `count`. With a stable `member`, a restarted process gets its shards.
+        A shard has one owner at a time, and few move when a member comes or goes. All members must
+        pass the same `count`. With a stable `member`, a restarted process gets its shards.
         """
         membership = Membership(self._engine(), group, member, whole("count", count, MOST_SHARDS))
         sharing = Sharing(membership)
@@ -612,7 +612,7 @@ class Client(BaseClient[Lock], _Keys):
 
 
 class Connecting:
-    """The result of `connect`. `await` gives the client; `async with` also closes it."""
+    """The result of `connect`. `await` returns the client; `async with` also closes it."""
 
     def __init__(self, client: Client) -> None:
         self._client = client

@@ -260,7 +260,7 @@ pub async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    let timed_out = |_| Err(Status::deadline_exceeded(format!("no answer within {limit:?}")));
+    let timed_out = |_| Err(Status::deadline_exceeded(format!("no response within {limit:?}")));
     timeout(limit, call).await.unwrap_or_else(timed_out)
 }
 

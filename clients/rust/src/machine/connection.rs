@@ -270,7 +270,10 @@ impl Machine {
         }
         let endpoint = stream.endpoint;
         self.turn_from(endpoint);
-        self.note_failure(endpoint, &Error::Unavailable(format!("no answer within {waited:.1?}")));
+        self.note_failure(
+            endpoint,
+            &Error::Unavailable(format!("no response within {waited:.1?}")),
+        );
     }
 
     /// Another cluster has replaced this one. The lease is kept, so that the places are left in the usual way if their

@@ -127,7 +127,7 @@ pub(super) fn warn_of_prefix(prefix: &[u8]) {
     let shown = escaped(prefix);
     if let Some((start, _)) = shown.split_once('*') {
         notice::print(format_args!(
-            "warning: * is no wildcard, so the prefix '{shown}' does not cover '{start}x'; the prefix '{start}' \
+            "warning: * is not a wildcard, so the prefix '{shown}' does not cover '{start}x'; the prefix '{start}' \
              would"
         ));
     } else if String::from_utf8_lossy(prefix).ends_with(char::is_alphanumeric) {

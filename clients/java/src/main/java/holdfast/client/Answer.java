@@ -72,7 +72,8 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
   HoldfastException toException() {
     String message = message();
     if (isCertificateRefused()) {
-      return new Unauthenticated("keys need a login by password, not by certificate: " + message);
+      return new Unauthenticated(
+          "keys need authentication by password, not by certificate: " + message);
     } else if (status == 401 || says("user name is empty")) {
       return new Unauthenticated(message);
     } else if (status == 403) {

@@ -114,7 +114,7 @@ final class Core {
           } catch (HoldfastException failure) {
             threads.warn(
                 "unreleased",
-                "the place in " + name + " is left to expire: " + failure.getMessage());
+                "the queue entry in " + name + " is left to expire: " + failure.getMessage());
           } finally {
             holds.leave();
             ended.countDown();

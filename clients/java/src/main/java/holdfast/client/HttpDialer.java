@@ -158,7 +158,7 @@ final class HttpDialer implements Connection.Dialer {
     }
     boolean isUntrusted =
         failure instanceof SSLHandshakeException && failure.toString().contains("PKIX");
-    return failure + (isUntrusted ? "; set ETCDCTL_CACERT to the cluster's authority" : "");
+    return failure + (isUntrusted ? "; set ETCDCTL_CACERT to the cluster's CA" : "");
   }
 
   private record Client(HttpClient http, URI target, AutoCloseable closer) {}

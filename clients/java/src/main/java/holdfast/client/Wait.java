@@ -172,7 +172,8 @@ final class Wait implements Calls.Call {
       return false;
     }
     if (isNews) {
-      core.threads.warn("refused", name + " waits for room in the store: " + refusal.message());
+      core.threads.warn(
+          "refused", name + " waits for free space in the store: " + refusal.message());
     }
     double pause = core.cluster.timing.backoff(Clock.NEVER, now - fullSince, Math.random());
     core.clock.sleep(Math.min(now + pause, givesUpAt), this::check);
