@@ -40,7 +40,7 @@ fn https_urls_enable_tls() {
 
     let with = |more: &[&str]| refusal(&[urls.as_slice(), more].concat());
     for (line, said) in [
-        (with(&[]), "https://127.0.0.1:2379 asks for TLS; give --cert-file and --key-file"),
+        (with(&[]), "https://127.0.0.1:2379 asks for TLS; set --cert-file and --key-file"),
         (with(&keys[..1]), "--cert-file needs --key-file"),
         (
             with(&[keys[0], keys[1], "--client-cert-auth"]),
