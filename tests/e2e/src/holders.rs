@@ -327,7 +327,7 @@ pub struct Recorded {
     /// All changes under [`PREFIX`].
     pub changes: Vec<Change>,
     pub clock: WallClock,
-    contention: Contention,
+    pub contention: Contention,
 }
 
 impl Recorded {

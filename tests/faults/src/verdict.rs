@@ -627,8 +627,9 @@ impl Judge<'_> {
 
     fn check_locks(&mut self, calls: Vec<Call>) {
         let changes = changes(self.lines, holders::PREFIX);
-        let summary =
-            self.report(holders::Recorded { calls, changes, clock: self.clock() }.check());
+        // `excuse_deadlines` considers a busy machine, for all rules of the run.
+        let (clock, contention) = (self.clock(), Default::default());
+        let summary = self.report(holders::Recorded { calls, changes, clock, contention }.check());
         self.require(MIN_HAND_OVERS, summary.waiters.waited, "grants followed a wait");
         if self.setup.workload == Workload::Lock {
             self.require(MIN_HAND_OVERS, summary.fencing.accepted, "fenced writes were accepted");
