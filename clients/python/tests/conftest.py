@@ -57,14 +57,11 @@ class Member:
         context.add_callback(lambda: answers.put(None))
         self._pool.submit(self._serve, requests, answers)
         while answer := answers.get():
-            number = get_args(pb.Response).index(type(answer)) + 1
-            yield _codec.sized(number, _codec.encode(answer))
+            yield _codec.encode_oneof(get_args(pb.Response), answer)
 
     def _serve(self, requests: Iterator[bytes], answers: SimpleQueue[pb.Response | None]) -> None:
         for data in requests:
-            number, raw = next(_codec.split(data))
-            assert isinstance(raw, bytes)
-            request = _codec.decode(get_args(pb.Request)[number - 1], raw)
+            request = _codec.decode_oneof(get_args(pb.Request), data)
             self.received.put(request)
             match request:
                 case pb.Open():

@@ -83,7 +83,7 @@ def test_the_responses_of_the_server_are_understood() -> None:
 
 
 def test_an_unknown_response_is_ignored() -> None:
-    assert pb.decode_response(_codec.sized(100, b"new")) is None
+    assert pb.decode_response(b"\xa2\x06\x03new") is None
 
 
 @pytest.mark.parametrize("data", ["0a", "0a05", "08" + "ff" * 11, "0b", "0a020a00", "0901"])

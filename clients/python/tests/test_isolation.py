@@ -49,7 +49,10 @@ def join_group(hf: holdfast.Client) -> None:
 
 @pytest.mark.parametrize(
     ("step", "kind", "call"),
-    [("encode", pb.PutRequest, lambda hf: hf.put("k", "v")), ("decode", pb.Lock, join_group)],
+    [
+        ("encode", pb.PutRequest, lambda hf: hf.put("k", "v")),
+        ("decode", pb.WatchResponse, join_group),
+    ],
 )
 def test_a_call_that_takes_for_ever_delays_neither_a_renewal_nor_a_loss(
     member: Member,

@@ -6,7 +6,6 @@ Unknown fields are skipped. The `protobuf` package is not used, because its gene
 only with some versions of it, and the application may need another.
 """
 
-from collections.abc import Iterator
 from functools import cache
 from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
 
@@ -32,73 +31,84 @@ class _Field(NamedTuple):
 
 def encode(message: object) -> bytes:
     """Returns the bytes of a message, without the fields that have their default."""
-    out = bytearray()
+    parts: list[bytes] = []
     kind: type = type(message)
-    for number, field in _fields(kind).items():
-        value = getattr(message, field.name)
-        if value is None or not (value or field.optional):
+    for number, (name, _, repeated, optional) in _fields(kind).items():
+        value = getattr(message, name)
+        if value is None or not (value or optional):
             continue
         if isinstance(value, int):
-            out += _varint(number << 3 | _VARINT) + _varint(value & _MASK)
+            parts += _varint(number << 3 | _VARINT), _varint(value & _MASK)
         elif isinstance(value, str):
-            out += sized(number, value.encode(errors="replace"))
+            parts += _sized(number, value.encode(errors="replace"))
         elif isinstance(value, bytes):
-            out += sized(number, value)
+            parts += _sized(number, value)
         else:
-            for item in value if field.repeated else (value,):
-                out += sized(number, encode(item))
-    return bytes(out)
+            for item in value if repeated else (value,):
+                parts += _sized(number, encode(item))
+    return b"".join(parts)
 
 
 def decode(kind: type[M], data: bytes) -> M:
     """Returns the message in `data`, or raises `DecodeError`."""
     key: type = kind
-    fields = _fields(key)
+    return kind(**_read(_fields(key), data, 0, len(data)))
+
+
+def encode_oneof(kinds: tuple[type, ...], message: object) -> bytes:
+    """Returns a message that is only a oneof, whose `kinds` are numbered from 1."""
+    return b"".join(_sized(kinds.index(type(message)) + 1, encode(message)))
+
+
+def decode_oneof(kinds: tuple[type[M], ...], data: bytes) -> M | None:
+    """Returns the content of such a message, or None for another kind."""
+    key: tuple[type, ...] = kinds
+    return next(iter(_read(_oneof_fields(key), data, 0, len(data)).values()), None)
+
+
+def _read(fields: dict[int, _Field], data: bytes, at: int, end: int) -> dict[str, Any]:
+    """Returns the fields between two offsets. Slices would copy a large value at each level."""
     values: dict[str, Any] = {}
-    for number, raw in split(data):
-        if (field := fields.get(number)) is None:
-            continue
-        if isinstance(raw, int) != (field.kind in (int, bool)):
-            raise DecodeError(f"{kind.__name__}.{field.name} has the wrong wire type")
-        value: object
-        if isinstance(raw, int):
-            value = field.kind(raw - 2**64 if raw >> 63 else raw)
-        elif field.kind is str:
-            value = raw.decode(errors="replace")
-        else:
-            value = raw if field.kind is bytes else decode(field.kind, raw)
-        if field.repeated:
-            values.setdefault(field.name, []).append(value)
-        else:
-            values[field.name] = value
-    return kind(**{name: tuple(v) if type(v) is list else v for name, v in values.items()})
-
-
-def sized(number: int, data: bytes) -> bytes:
-    """Returns `data` as the length-delimited field `number`."""
-    return _varint(number << 3 | _SIZED) + _varint(len(data)) + data
-
-
-def split(data: bytes) -> Iterator[tuple[int, int | bytes]]:
-    """Yields the number and the raw value of each field."""
-    at = 0
-    while at < len(data):
+    lists: dict[str, list[object]] = {}
+    while at < end:
         tag, at = _read_varint(data, at)
         wire_type = tag & 7
-        if wire_type == _VARINT:
-            value, at = _read_varint(data, at)
-            yield tag >> 3, value
-            continue
-        if wire_type == _SIZED:
-            size, at = _read_varint(data, at)
+        if wire_type in (_VARINT, _SIZED):
+            raw, start = _read_varint(data, at)
+            at = start + raw if wire_type else start
         elif wire_type in (_FIXED64, _FIXED32):
-            size = 8 if wire_type == _FIXED64 else 4
+            start, at = at, at + (8 if wire_type == _FIXED64 else 4)
         else:
             raise DecodeError(f"unknown wire type {wire_type}")
-        if at + size > len(data):
+        if at > end:
             raise DecodeError("a field is truncated")
-        yield tag >> 3, data[at : at + size]
-        at += size
+        if (field := fields.get(tag >> 3)) is None:
+            continue
+        name, kind, repeated, _ = field
+        if (wire_type == _VARINT) != (kind is int or kind is bool):
+            raise DecodeError(f"the field {name} has the wrong wire type")
+        if wire_type == _VARINT:
+            values[name] = kind(raw - 2**64 if raw >> 63 else raw)
+        elif kind is bytes:
+            values[name] = data[start:at]
+        elif kind is str:
+            values[name] = data[start:at].decode(errors="replace")
+        elif repeated:
+            lists.setdefault(name, []).append(kind(**_read(_fields(kind), data, start, at)))
+        else:
+            values[name] = kind(**_read(_fields(kind), data, start, at))
+    for name, items in lists.items():
+        values[name] = tuple(items)
+    return values
+
+
+def _sized(number: int, data: bytes) -> tuple[bytes, bytes, bytes]:
+    return _varint(number << 3 | _SIZED), _varint(len(data)), data
+
+
+@cache
+def _oneof_fields(kinds: tuple[type, ...]) -> dict[int, _Field]:
+    return {number: _Field(it.__name__, it, False, True) for number, it in enumerate(kinds, 1)}
 
 
 @cache
@@ -114,6 +124,8 @@ def _fields(kind: type) -> dict[int, _Field]:
 
 
 def _varint(value: int) -> bytes:
+    if value <= 0x7F:
+        return value.to_bytes()
     out = bytearray()
     while value > 0x7F:
         out.append(value & 0x7F | 0x80)
@@ -125,9 +137,10 @@ def _varint(value: int) -> bytes:
 def _read_varint(data: bytes, start: int) -> tuple[int, int]:
     if start < len(data) and data[start] < 0x80:
         return data[start], start + 1
-    value = 0
-    for index, byte in enumerate(data[start : start + 10]):
-        value |= (byte & 0x7F) << 7 * index
+    value = shift = 0
+    for byte in data[start : start + 10]:
+        value |= (byte & 0x7F) << shift
+        shift += 7
         if byte < 0x80:
-            return value & _MASK, start + index + 1
+            return value & _MASK, start + shift // 7
     raise DecodeError("a varint is truncated or too long")

@@ -1,10 +1,10 @@
 """The messages that this client exchanges, with the fields that it uses."""
 
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import Annotated, get_args
 
 from . import _codec
+from ._struct import Struct
 
 TXN, PUT = "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/Put"
 LEASE_GRANT, LEASE_REVOKE = "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseRevoke"
@@ -46,76 +46,64 @@ class LossCause(IntEnum):
 # The Session stream, from proto/holdfast/v1/locks.proto.
 
 
-@dataclass(frozen=True)
-class Open:
+class Open(Struct):
     owner: Annotated[str, 1] = ""
     ttl_seconds: Annotated[int, 2] = 0
 
 
-@dataclass(frozen=True)
-class Attach:
+class Attach(Struct):
     lease: Annotated[int, 1] = 0
     epoch: Annotated[int, 2] = 0
 
 
-@dataclass(frozen=True)
-class Ping:
+class Ping(Struct):
     id: Annotated[int, 1] = 0
 
 
-@dataclass(frozen=True)
-class Want:
+class Want(Struct):
     name: Annotated[bytes, 1] = b""
     weight: Annotated[int, 2] = 0
     limit: Annotated[int, 3] = 0
     value: Annotated[bytes, 4] = b""
 
 
-@dataclass(frozen=True)
-class Enter:
+class Enter(Struct):
     id: Annotated[int, 1] = 0
     wants: Annotated[tuple[Want, ...], 2] = ()
     only_if_free: Annotated[bool, 3] = False
 
 
-@dataclass(frozen=True)
-class Leave:
+class Leave(Struct):
     id: Annotated[int, 1] = 0
 
 
-@dataclass(frozen=True)
-class Relax:
+class Relax(Struct):
     id: Annotated[int, 1] = 0
     name: Annotated[bytes, 2] = b""
     weight: Annotated[int, 3] = 0
     limit: Annotated[int, 4] = 0
 
 
-@dataclass(frozen=True)
-class Close:
+class Close(Struct):
     pass
 
 
-@dataclass(frozen=True)
-class Attached:
+class Attached(Struct):
     lease: Annotated[int, 1] = 0
     epoch: Annotated[int, 2] = 0
     ttl_seconds: Annotated[int, 3] = 0
 
 
-@dataclass(frozen=True)
-class Renewed:
+class Renewed(Struct):
     ping_id: Annotated[int, 1] = 0
 
 
-@dataclass(frozen=True)
-class Queued:
+class Queued(Struct):
     id: Annotated[int, 1] = 0
     token: Annotated[int, 2] = 0
 
 
-@dataclass(frozen=True)
-class Held:
+class Held(Struct):
     name: Annotated[bytes, 1] = b""
     key: Annotated[bytes, 2] = b""
     weight: Annotated[int, 3] = 0
@@ -124,16 +112,14 @@ class Held:
     floor: Annotated[int, 6] = 0
 
 
-@dataclass(frozen=True)
-class Granted:
+class Granted(Struct):
     id: Annotated[int, 1] = 0
     token: Annotated[int, 2] = 0
     revision: Annotated[int, 3] = 0
     places: Annotated[tuple[Held, ...], 4] = ()
 
 
-@dataclass(frozen=True)
-class Place:
+class Place(Struct):
     token: Annotated[int, 3] = 0
     owner: Annotated[str, 7] = ""
     value: Annotated[bytes, 19] = b""
@@ -142,71 +128,61 @@ class Place:
     key: Annotated[bytes, 2] = b""
 
 
-@dataclass(frozen=True)
-class Busy:
+class Busy(Struct):
     id: Annotated[int, 1] = 0
     name: Annotated[bytes, 2] = b""
     holder: Annotated[Place | None, 3] = None
     position: Annotated[int, 4] = 0
 
 
-@dataclass(frozen=True)
-class Refused:
+class Refused(Struct):
     id: Annotated[int, 1] = 0
     command: Annotated[int, 2] = 0
     reason: Annotated[int, 3] = 0
     message: Annotated[str, 4] = ""
 
 
-@dataclass(frozen=True)
-class Relaxed:
+class Relaxed(Struct):
     id: Annotated[int, 1] = 0
     name: Annotated[bytes, 2] = b""
     weight: Annotated[int, 3] = 0
     limit: Annotated[int, 4] = 0
 
 
-@dataclass(frozen=True)
-class Asked:
+class Asked(Struct):
     id: Annotated[int, 1] = 0
     by: Annotated[str, 2] = ""
     reason: Annotated[str, 3] = ""
 
 
-@dataclass(frozen=True)
-class Lost:
+class Lost(Struct):
     id: Annotated[int, 1] = 0
     cause: Annotated[int, 2] = 0
     reason: Annotated[str, 3] = ""
     user: Annotated[str, 4] = ""
 
 
-@dataclass(frozen=True)
-class Left:
+class Left(Struct):
     id: Annotated[int, 1] = 0
 
 
-@dataclass(frozen=True)
-class Closed:
+class Closed(Struct):
     pass
 
 
-@dataclass(frozen=True)
-class Move:
+class Move(Struct):
     """The member is about to stop."""
 
 
 # Locks/Watch, and proto/holdfast/v1/elections.proto.
 
 
-@dataclass(frozen=True)
-class WatchRequest:
+class WatchRequest(Struct):
     name: Annotated[bytes, 1] = b""
     accept_changes: Annotated[bool, 3] = False
 
 
-@dataclass(frozen=True)
-class Lock:
+class Lock(Struct):
     name: Annotated[bytes, 1] = b""
     holders: Annotated[tuple[Place, ...], 6] = ()
     holder: Annotated[Place | None, 2] = None
@@ -215,56 +191,47 @@ class Lock:
     holding: Annotated[int, 7] = 0
 
 
-@dataclass(frozen=True)
-class WatchResponse:
+class WatchResponse(Struct):
     lock: Annotated[Lock | None, 2] = None
     synced: Annotated[bool, 3] = False
     joined: Annotated[tuple[Place, ...], 4] = ()
     left: Annotated[tuple[Place, ...], 5] = ()
 
 
-@dataclass(frozen=True)
-class GetRequest:
+class GetRequest(Struct):
     name: Annotated[bytes, 1] = b""
 
 
-@dataclass(frozen=True)
-class GetResponse:
+class GetResponse(Struct):
     lock: Annotated[Lock | None, 2] = None
 
 
-@dataclass(frozen=True)
-class ProclaimRequest:
+class ProclaimRequest(Struct):
     name: Annotated[bytes, 1] = b""
     term: Annotated[int, 2] = 0
     value: Annotated[bytes, 3] = b""
 
 
-@dataclass(frozen=True)
-class ObserveRequest:
+class ObserveRequest(Struct):
     name: Annotated[bytes, 1] = b""
     after_revision: Annotated[int, 2] = 0
 
 
-@dataclass(frozen=True)
-class Header:
+class Header(Struct):
     revision: Annotated[int, 3] = 0
 
 
-@dataclass(frozen=True)
-class Leader:
+class Leader(Struct):
     value: Annotated[bytes, 2] = b""
     term: Annotated[int, 3] = 0
     owner: Annotated[str, 5] = ""
 
 
-@dataclass(frozen=True)
-class Empty:
+class Empty(Struct):
     pass
 
 
-@dataclass(frozen=True)
-class ObserveResponse:
+class ObserveResponse(Struct):
     header: Annotated[Header | None, 1] = None
     leader: Annotated[Leader | None, 2] = None
     updated: Annotated[Leader | None, 3] = None
@@ -279,52 +246,48 @@ class GiveUpCause(IntEnum):
     WATCHDOG = 2
 
 
-@dataclass(frozen=True)
-class LostHold:
+class LostHold(Struct):
     name: Annotated[bytes, 1] = b""
     token: Annotated[int, 2] = 0
     cause: Annotated[int, 3] = 0
 
 
-@dataclass(frozen=True)
-class ReportLossesRequest:
+class ReportLossesRequest(Struct):
     holds: Annotated[tuple[LostHold, ...], 1] = ()
 
 
 # etcd's API, from proto/etcd.
 
 
-@dataclass(frozen=True, repr=False)
-class AuthenticateRequest:
+class AuthenticateRequest(Struct):
     name: Annotated[str, 1] = ""
     password: Annotated[str, 2] = ""
 
+    __repr__ = object.__repr__
 
-@dataclass(frozen=True, repr=False)
-class AuthenticateResponse:
+
+class AuthenticateResponse(Struct):
     token: Annotated[str, 2] = ""
 
+    __repr__ = object.__repr__
 
-@dataclass(frozen=True)
-class PutRequest:
+
+class PutRequest(Struct):
     key: Annotated[bytes, 1] = b""
     value: Annotated[bytes, 2] = b""
     lease: Annotated[int, 3] = 0
 
 
-@dataclass(frozen=True)
-class DeleteRangeRequest:
+class DeleteRangeRequest(Struct):
     key: Annotated[bytes, 1] = b""
     range_end: Annotated[bytes, 2] = b""
 
 
-@dataclass(frozen=True)
-class DeleteRangeResponse:
+class DeleteRangeResponse(Struct):
     deleted: Annotated[int, 2] = 0
 
 
-@dataclass(frozen=True)
-class RangeRequest:
+class RangeRequest(Struct):
     key: Annotated[bytes, 1] = b""
     range_end: Annotated[bytes, 2] = b""
     limit: Annotated[int, 3] = 0
@@ -332,31 +295,27 @@ class RangeRequest:
     count_only: Annotated[bool, 9] = False
 
 
-@dataclass(frozen=True)
-class KeyValue:
+class KeyValue(Struct):
     value: Annotated[bytes, 5] = b""
     key: Annotated[bytes, 1] = b""
     mod_revision: Annotated[int, 3] = 0
     lease: Annotated[int, 6] = 0
 
 
-@dataclass(frozen=True)
-class RangeResponse:
+class RangeResponse(Struct):
     kvs: Annotated[tuple[KeyValue, ...], 2] = ()
     header: Annotated[Header | None, 1] = None
     more: Annotated[bool, 3] = False
 
 
-@dataclass(frozen=True)
-class RequestOp:
+class RequestOp(Struct):
     request_range: Annotated[RangeRequest | None, 1] = None
     request_put: Annotated[PutRequest | None, 2] = None
     request_delete_range: Annotated[DeleteRangeRequest | None, 3] = None
     request_txn: "Annotated[TxnRequest | None, 4]" = None
 
 
-@dataclass(frozen=True)
-class ResponseOp:
+class ResponseOp(Struct):
     response_range: Annotated[RangeResponse | None, 1] = None
 
 
@@ -367,8 +326,7 @@ class Target(IntEnum):
     LEASE = 4
 
 
-@dataclass(frozen=True)
-class Compare:
+class Compare(Struct):
     key: Annotated[bytes, 3] = b""
     target: Annotated[int, 2] = 0
     result: Annotated[int, 1] = 0
@@ -378,56 +336,47 @@ class Compare:
     lease: Annotated[int | None, 8] = None
 
 
-@dataclass(frozen=True)
-class TxnRequest:
+class TxnRequest(Struct):
     success: Annotated[tuple[RequestOp, ...], 2] = ()
     compare: Annotated[tuple[Compare, ...], 1] = ()
     failure: Annotated[tuple[RequestOp, ...], 3] = ()
 
 
-@dataclass(frozen=True)
-class TxnResponse:
+class TxnResponse(Struct):
     responses: Annotated[tuple[ResponseOp, ...], 3] = ()
     header: Annotated[Header | None, 1] = None
     succeeded: Annotated[bool, 2] = False
 
 
-@dataclass(frozen=True)
-class LeaseGrantRequest:
+class LeaseGrantRequest(Struct):
     ttl: Annotated[int, 1] = 0
 
 
-@dataclass(frozen=True)
-class LeaseRequest:
+class LeaseRequest(Struct):
     id: Annotated[int, 1] = 0
 
 
-@dataclass(frozen=True)
-class LeaseResponse:
+class LeaseResponse(Struct):
     id: Annotated[int, 2] = 0
     ttl: Annotated[int, 3] = 0
 
 
-@dataclass(frozen=True)
-class WatchCreateRequest:
+class WatchCreateRequest(Struct):
     key: Annotated[bytes, 1] = b""
     range_end: Annotated[bytes, 2] = b""
     start_revision: Annotated[int, 3] = 0
 
 
-@dataclass(frozen=True)
-class KeyWatchRequest:
+class KeyWatchRequest(Struct):
     create_request: Annotated[WatchCreateRequest | None, 1] = None
 
 
-@dataclass(frozen=True)
-class Event:
+class Event(Struct):
     is_delete: Annotated[bool, 1] = False
     kv: Annotated[KeyValue | None, 2] = None
 
 
-@dataclass(frozen=True)
-class KeyWatchResponse:
+class KeyWatchResponse(Struct):
     canceled: Annotated[bool, 4] = False
     compact_revision: Annotated[int, 5] = 0
     events: Annotated[tuple[Event, ...], 11] = ()
@@ -438,18 +387,15 @@ Request = Open | Attach | Ping | Enter | Leave | Relax | Close
 Answer = Queued | Granted | Busy | Refused | Relaxed | Asked | Lost | Left
 Response = Attached | Renewed | Answer | Closed | Move
 
-_REQUESTS = {kind: number for number, kind in enumerate(get_args(Request), 1)}
-_RESPONSES: dict[int, type[Response]] = dict(enumerate(get_args(Response), 1))
+_REQUESTS = get_args(Request)
+_RESPONSES: tuple[type[Response], ...] = get_args(Response)
 
 
 def encode_request(request: Request) -> bytes:
     """Returns the bytes of a SessionRequest."""
-    return _codec.sized(_REQUESTS[type(request)], _codec.encode(request))
+    return _codec.encode_oneof(_REQUESTS, request)
 
 
 def decode_response(data: bytes) -> Response | None:
     """Returns the content of a SessionResponse, or None for a kind that this client ignores."""
-    for number, raw in _codec.split(data):
-        if number in _RESPONSES and isinstance(raw, bytes):
-            return _codec.decode(_RESPONSES[number], raw)
-    return None
+    return _codec.decode_oneof(_RESPONSES, data)

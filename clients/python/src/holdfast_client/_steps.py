@@ -1,12 +1,12 @@
 """The events that a step of the protocol machine takes, and the actions that it returns."""
 
-from dataclasses import dataclass
 from enum import Enum, auto
 
 from . import _messages as pb
 from ._errors import HoldfastError
 from ._search import Attempt
 from ._settings import Settings
+from ._struct import Struct
 
 
 class Role(Enum):
@@ -20,88 +20,75 @@ class Role(Enum):
     SHARD = auto()
 
 
-@dataclass(frozen=True)
-class Acquire:
+class Acquire(Struct):
     handle: int
     wants: tuple[pb.Want, ...]
     only_if_free: bool = False
     role: Role = Role.LOCK
 
 
-@dataclass(frozen=True)
-class Use:
+class Use(Struct):
     """Keeps a session attached even without requests, until `Release`."""
 
     handle: int
 
 
-@dataclass(frozen=True)
-class Release:
+class Release(Struct):
     """The work has returned, or the wait was given up."""
 
     handle: int
 
 
-@dataclass(frozen=True)
-class Receipt:
+class Receipt(Struct):
     """Asks to resolve `receipt` when the places of the released `handle` are gone."""
 
     handle: int
     receipt: int
 
 
-@dataclass(frozen=True)
-class Relax:
+class Relax(Struct):
     handle: int
     want: pb.Want
     receipt: int
 
 
-@dataclass(frozen=True)
-class Progress:
+class Progress(Struct):
     handle: int
 
 
-@dataclass(frozen=True)
-class Found:
+class Found(Struct):
     """The attempt is connected and has its token. `Begin` follows if it is still needed."""
 
     attempt: Attempt
 
 
-@dataclass(frozen=True)
-class Received:
+class Received(Struct):
     attempt: Attempt
     message: pb.Response
 
 
-@dataclass(frozen=True)
-class Failed:
+class Failed(Struct):
     attempt: Attempt
     error: HoldfastError
     #: Whether the next attempt uses the same connection.
     stays: bool = False
 
 
-@dataclass(frozen=True)
-class Shutdown:
+class Shutdown(Struct):
     """Ends all waits and holds, and revokes the lease after the last `Release`."""
 
 
-@dataclass(frozen=True)
-class Replaced:
+class Replaced(Struct):
     """Another cluster has replaced that of the session, and may grant its locks."""
 
 
-@dataclass(frozen=True)
-class Reconfigure:
+class Reconfigure(Struct):
     """The endpoints or the login have changed."""
 
     settings: Settings
 
 
-@dataclass(frozen=True)
-class NewPassword:
+class NewPassword(Struct):
     """Asks for one attempt to replace the token of an attached stream."""
 
 
@@ -124,53 +111,44 @@ Event = (
 )
 
 
-@dataclass(frozen=True)
-class Dial:
+class Dial(Struct):
     attempt: Attempt
 
 
-@dataclass(frozen=True)
-class Begin:
+class Begin(Struct):
     attempt: Attempt
     first: pb.Open | pb.Attach
 
 
-@dataclass(frozen=True)
-class Send:
+class Send(Struct):
     message: pb.Request
 
 
-@dataclass(frozen=True)
-class Ready:
+class Ready(Struct):
     attempt: Attempt
     lease: int
 
 
-@dataclass(frozen=True)
-class Overdue:
+class Overdue(Struct):
     """An answer is late. The stream stays, and `Ready` follows if the answer comes."""
 
 
-@dataclass(frozen=True)
-class Disconnect:
+class Disconnect(Struct):
     attempt: Attempt
     #: None if a stream that works is replaced.
     error: HoldfastError | None
 
 
-@dataclass(frozen=True)
-class Confirm:
+class Confirm(Struct):
     usable_until: float
 
 
-@dataclass(frozen=True)
-class Notify:
+class Notify(Struct):
     handle: int
     message: pb.Queued | pb.Granted | pb.Asked
 
 
-@dataclass(frozen=True)
-class Resolve:
+class Resolve(Struct):
     """Ends a wait, a hold or a use with an error, or answers a receipt."""
 
     handle: int
