@@ -60,7 +60,7 @@ def test_a_password_file_overrides_variables(tmp_path: Path) -> None:
         ([], {}, "at least one"),
         ("unix://a", {}, "HOST:PORT"),
         ("a:port", {}, "HOST:PORT"),
-        ("http://a:secret@b:1", {}, "login"),
+        ("http://a:secret@b:1", {}, "credentials"),
         ("a:1", {"ttl": 0}, "ttl"),
         ("a:1", {"ttl": 2.5}, "whole"),
         ("a:1", {"ttl": float("inf")}, "ttl"),
