@@ -66,10 +66,9 @@ fn commands(index: u64) -> impl Iterator<Item = CommandEntry> {
         _ if index.is_multiple_of(3) => Vec::new(),
         _ => vec![enter(1, index, &[("n", WRITE)]), leave(1, index - index % 4)],
     };
-    let (at, origin) = (Timestamp(index), Origin::default());
-    [command(index)].into_iter().chain(further).map(move |command| CommandEntry {
-        at,
-        origin,
+    [command(index)].into_iter().chain(further).zip(0..).map(move |(command, call)| CommandEntry {
+        at: Timestamp(index),
+        origin: Origin { call, ..Origin::default() },
         command,
         principal: None,
     })
@@ -78,7 +77,11 @@ fn commands(index: u64) -> impl Iterator<Item = CommandEntry> {
 /// The committed entry at `index`, with the term of its leader.
 fn entry(index: u64) -> LogEntry {
     let term = if index < 10 { 1 } else { 3 };
-    let encoded = Vec::from_iter(commands(index).map(|it| it.encode()));
+    // The first command of this chain is rejected, so the reference state has nothing of it.
+    let chain = [Command::LeaseRevoke { id: LeaseId(2) }, command(1)];
+    let origin = Origin { call: u64::MAX, ..Origin::default() };
+    let chain = CommandEntry::series(Timestamp(index), origin, None, &chain).filter(|_| index > 1);
+    let encoded = Vec::from_iter(chain.into_iter().chain(commands(index).map(|it| it.encode())));
     let payload = EntryPayload::Normal(Payload(CommandEntry::group(&encoded)));
     LogEntry { log_id: log_id(term, index), payload }
 }

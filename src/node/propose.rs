@@ -126,7 +126,7 @@ impl Proposer {
         call.answer().await.map(each_result)
     }
 
-    /// As [`Proposer::propose_untimed`], for commands of one session that are accepted as a series. It works on any member,
+    /// As [`Proposer::propose_untimed`], for a series or a chain that is accepted. It works on any member,
     /// from [`FORWARDED_SERIES_SINCE`](holdfast_state_machine::FORWARDED_SERIES_SINCE) on.
     pub async fn propose_series_untimed(
         &self,

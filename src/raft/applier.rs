@@ -241,14 +241,9 @@ impl Applier {
             self.unsent = FlatBatch::with_capacity((1 + commands.len()) * USUAL_CHANGE_BYTES);
         }
         let mut started_at = self.timing.clock.monotonic();
-        for (at, command) in commands.iter().enumerate() {
-            work += self.apply_timed(
-                position,
-                command,
-                at + 1 == commands.len(),
-                batch,
-                &mut started_at,
-            )?;
+        let mut later = commands;
+        while let Some(command) = later.split_off_first() {
+            work += self.apply_timed(position, command, &mut later, batch, &mut started_at)?;
         }
         if commands.is_empty() {
             let mut machine = locked(&self.machine);
@@ -272,18 +267,21 @@ impl Applier {
         Ok(work.max(1))
     }
 
-    /// Applies one command, and logs a warning if it takes long. Returns its work, and advances `started_at`.
+    /// Applies one command, and logs a warning if it takes long. Returns its work, advances `started_at`, and removes
+    /// from the `later` commands those that its failure skips.
     fn apply_timed(
         &mut self,
         position: Position,
         entry: &CommandEntry,
-        is_last: bool,
+        later: &mut &[CommandEntry],
         batch: &mut Batch,
         started_at: &mut Duration,
     ) -> Result<usize, Fault> {
         let (succeeded, work) = {
             let mut machine = locked(&self.machine);
             let outcome = machine.apply_into(position, entry, batch, &mut self.unsent)?;
+            *later = entry.remaining(&outcome.reply, later);
+            let is_last = later.is_empty();
             let done = (outcome.reply.is_ok(), outcome.events.len().max(1));
             (self.observer)(&machine, Observed::Entry { position, entry, outcome, is_last });
             done
@@ -422,8 +420,15 @@ fn decode(entry: &LogEntry) -> Result<Vec<CommandEntry>, Fault> {
 /// If the entry cannot be decoded or does not fit the state. The state is then incomplete.
 pub fn replay(machine: &mut Machine, state: &mut RaftState, entry: &LogEntry) -> Result<(), Fault> {
     let batch = &mut Batch::default();
-    for command in decode(entry)? {
-        machine.apply_into(position(entry.log_id), &command, batch, &mut FlatBatch::default())?;
+    let mut later = &decode(entry)?[..];
+    while let Some(command) = later.split_off_first() {
+        let outcome = machine.apply_into(
+            position(entry.log_id),
+            command,
+            batch,
+            &mut FlatBatch::default(),
+        )?;
+        later = command.remaining(&outcome.reply, later);
         machine.finish_batch(batch);
     }
     apply_membership(machine, state, entry, batch);

@@ -19,46 +19,75 @@
 //! 9    u8   the number of commands
 //! 10        origin, principal, lease, epoch and the list of actions
 //! ```
+//!
+//! From version 6 on, a *chain* has commands that depend on each other, such as the result of a job and the release of its lock.
+//! It has format 6 and the same beginning, and ends with origin, principal and the list of commands. If one of them fails,
+//! the later ones are [skipped](CommandEntry::remaining).
 
 use bytes::Bytes;
 
-use super::{Command, CommandEntry, Fault, Origin, Principal, SessionAction, SessionCommand};
+use super::{
+    Command, CommandEntry, Fault, Origin, Principal, Rejection, Reply, SessionAction,
+    SessionCommand,
+};
 use holdfast_base::encoding;
 use holdfast_base::types::{LeaseId, Timestamp};
 
-/// The first cluster version in which every leader accepts a series from a follower.
+/// The first cluster version in which every leader accepts a series from a follower, and which has chains.
 pub const FORWARDED_SERIES_SINCE: u32 = 6;
 
 const FORMAT: u8 = 4;
 const FORMAT_OF_SERIES: u8 = 5;
+const FORMAT_OF_CHAIN: u8 = 6;
 const LENGTH_BYTES: usize = 4;
 
 type Series<A> = ([u8; 8], u8, Origin, Option<Principal>, (LeaseId, u64), Vec<A>);
+type Chain<C> = ([u8; 8], u8, Origin, Option<Principal>, C);
 
 impl CommandEntry {
-    /// Encodes a series. `None` unless there are 1 to 255 commands, all of one session and epoch.
+    /// Encodes a series if the first command is of a session, and otherwise a chain. `None` unless there are 1 to 255
+    /// commands, which in a series are all of one session and epoch.
     pub fn series(
         at: Timestamp,
         origin: Origin,
         principal: Option<Principal>,
         commands: &[Command],
     ) -> Option<Bytes> {
+        let count = commands.len().try_into().ok()?;
         let &Command::Session(SessionCommand { lease, epoch, .. }) = commands.first()? else {
-            return None;
+            let chain: Chain<_> = (at.0.to_le_bytes(), count, origin, principal, commands);
+            return Some(encoding::encode_exactly(FORMAT_OF_CHAIN, &chain));
         };
         let actions = commands.iter().map(|command| match command {
             Command::Session(it) if (it.lease, it.epoch) == (lease, epoch) => Some(&it.action),
             _ => None,
         });
-        let (count, actions) = (commands.len().try_into().ok()?, actions.collect::<Option<_>>()?);
+        let actions = actions.collect::<Option<_>>()?;
         let series: Series<_> =
             (at.0.to_le_bytes(), count, origin, principal, (lease, epoch), actions);
         Some(encoding::encode_exactly(FORMAT_OF_SERIES, &series))
     }
 
-    /// The number of commands in an encoded entry or series.
+    /// The number of commands in an encoded entry, series or chain.
     pub fn count(encoded: &[u8]) -> usize {
-        encoded.get(9).filter(|_| encoded[0] == FORMAT_OF_SERIES).map_or(1, |count| (*count).into())
+        let count =
+            encoded.get(9).filter(|_| matches!(encoded[0], FORMAT_OF_SERIES | FORMAT_OF_CHAIN));
+        count.map_or(1, |count| (*count).into())
+    }
+
+    /// Which of the `later` commands in its entry of the log are applied, after this one has had `reply`. Only the commands
+    /// of a series or a chain share an origin, and the failure of a session's command skips nothing.
+    pub fn remaining<'a>(
+        &self,
+        reply: &Result<Reply, Rejection>,
+        later: &'a [CommandEntry],
+    ) -> &'a [CommandEntry] {
+        if reply.as_ref().is_ok_and(Reply::is_success)
+            || matches!(self.command, Command::Session(_))
+        {
+            return later;
+        }
+        &later[later.iter().take_while(|it| it.origin == self.origin).count()..]
     }
 
     /// Combines encoded entries. A single entry is returned unchanged.
@@ -76,7 +105,7 @@ impl CommandEntry {
         group.into()
     }
 
-    /// Decodes what may stand in a group: a single [`CommandEntry`], or a series.
+    /// Decodes what may stand in a group: a single [`CommandEntry`], a series or a chain.
     ///
     /// # Errors
     ///
@@ -86,7 +115,7 @@ impl CommandEntry {
         decode_into(&mut entries, 0, bytes).map(|()| entries)
     }
 
-    /// Decodes an entry of the log: a single [`CommandEntry`], or those of a group or series.
+    /// Decodes an entry of the log: a single [`CommandEntry`], or those of a group, series or chain.
     ///
     /// # Errors
     ///
@@ -122,20 +151,30 @@ fn split_group(index: u64, mut rest: &[u8]) -> Result<Vec<&[u8]>, Fault> {
     Ok(parts)
 }
 
-/// Adds the commands of an entry or a series.
+/// Adds the commands of an entry, a series or a chain.
 fn decode_into(entries: &mut Vec<CommandEntry>, index: u64, bytes: &[u8]) -> Result<(), Fault> {
-    if bytes.first() != Some(&FORMAT_OF_SERIES) {
-        return CommandEntry::decode(index, bytes).map(|entry| entries.push(entry));
-    }
-    let (at, _, origin, principal, (lease, epoch), actions): Series<SessionAction> =
-        encoding::decode_as(FORMAT_OF_SERIES, bytes)
-            .map_err(|reason| Fault::LaterEntry { index, reason })?;
-    entries.extend(actions.into_iter().map(|action| CommandEntry {
+    let later = |reason| Fault::LaterEntry { index, reason };
+    let entry = |at, origin, principal: &Option<Principal>, command| CommandEntry {
         at: Timestamp(u64::from_le_bytes(at)),
         origin,
-        command: Command::Session(SessionCommand { lease, epoch, action }),
+        command,
         principal: principal.clone(),
-    }));
+    };
+    match bytes.first() {
+        Some(&FORMAT_OF_SERIES) => {
+            let (at, _, origin, principal, (lease, epoch), actions): Series<SessionAction> =
+                encoding::decode_as(FORMAT_OF_SERIES, bytes).map_err(later)?;
+            let command = |action| Command::Session(SessionCommand { lease, epoch, action });
+            entries
+                .extend(actions.into_iter().map(|it| entry(at, origin, &principal, command(it))));
+        }
+        Some(&FORMAT_OF_CHAIN) => {
+            let (at, _, origin, principal, commands): Chain<Vec<Command>> =
+                encoding::decode_as(FORMAT_OF_CHAIN, bytes).map_err(later)?;
+            entries.extend(commands.into_iter().map(|it| entry(at, origin, &principal, it)));
+        }
+        _ => entries.push(CommandEntry::decode(index, bytes)?),
+    }
     Ok(())
 }
 
@@ -144,6 +183,7 @@ mod tests {
     use super::*;
     use crate::testing::sessions::leave;
     use holdfast_base::types::MemberId;
+    use holdfast_mvcc::TxnReply;
 
     fn entry(call: u64) -> CommandEntry {
         let origin = Origin { member: MemberId(3), call };
@@ -174,6 +214,29 @@ mod tests {
             [entry(1), first, second, entry(3)]
         );
         assert_eq!(encode(&[leave(9, 4), leave(8, 5)]), None);
+    }
+
+    #[test]
+    fn a_chain_ends_at_its_first_failure_and_its_format_is_stable() {
+        let encode = |call, commands: &[_]| {
+            CommandEntry::series(Timestamp(7), entry(call).origin, None, commands).unwrap()
+        };
+        let chain = encode(2, &[Command::Tick, leave(9, 4)]);
+        assert_eq!(
+            chain,
+            b"\x06\x07\0\0\0\0\0\0\0\x02\x03\x02\0\x02\x08\x1c\x12\x01\x03\x04".as_slice()
+        );
+        assert_eq!(CommandEntry::count(&chain), 2);
+        assert!((1..chain.len()).all(|end| CommandEntry::decode_all(1, &chain[..end]).is_err()));
+        let group = CommandEntry::group(&[chain, encode(3, &[leave(9, 5), leave(9, 6)])]);
+        let all = CommandEntry::decode_all(1, &group).unwrap();
+        assert_eq!(all[..2], [entry(2), CommandEntry { command: leave(9, 4), ..entry(2) }]);
+        let txn = |succeeded| Ok(Reply::Txn(TxnReply { succeeded, responses: Vec::new() }));
+        assert_eq!(all[0].remaining(&txn(true), &all[1..]), &all[1..]);
+        for failure in [txn(false), Ok(Reply::Busy), Err(Rejection::NoSpace)] {
+            assert_eq!(all[0].remaining(&failure, &all[1..]), &all[2..]);
+            assert_eq!(all[2].remaining(&failure, &all[3..]), &all[3..], "a series continues");
+        }
     }
 
     #[test]

@@ -58,6 +58,13 @@ pub enum Reply {
     ReleasedByOther,
 }
 
+impl Reply {
+    /// False if a transaction has not taken its first branch, or a try has not got its lock.
+    pub fn is_success(&self) -> bool {
+        !matches!(self, Reply::Busy | Reply::Txn(TxnReply { succeeded: false, .. }))
+    }
+}
+
 /// A place in the queue of a lock or an election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Enqueued {

@@ -33,6 +33,7 @@
 //! | 6 | 0.9.0 | `apply` limits the work of a transaction (`txn_limit.rs`), and the size of the list of forced releases |
 //! | | | the write `DeleteData`; a session cannot enter beside etcd's `RWMutex` (`locks/rw_mutex.rs`) |
 //! | | | the call `Crash`, which the history records as a crash of the holder (`locks/endings.rs`) |
+//! | | | a chain of commands, which ends at its first failure (`group.rs`) |
 //!
 //! `apply` knows every version, because old logs are replayed. All other code knows two: [`ClusterVersion::FLOOR`], and the
 //! newest. `docs/internals/contributing.md` has the rules for a change, and `tests/applied/` fails if one breaks them.

@@ -86,7 +86,7 @@ impl Router {
         call.answer().await
     }
 
-    /// As [`Router::submit`], for the commands of one session, which are applied in their order.
+    /// As [`Router::submit`], for a series or a chain, whose commands are applied in their order.
     pub async fn submit_series(
         &self,
         principal: Option<Principal>,

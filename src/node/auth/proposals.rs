@@ -12,7 +12,9 @@ use tokio::time::Instant;
 use super::{Caller, Logins, Proof, old_revision_error};
 use crate::Applied;
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{AuthChange, AuthRejection, Command, Rejection};
+use holdfast_state_machine::{
+    AuthChange, AuthRejection, Command, FORWARDED_SERIES_SINCE, Rejection,
+};
 
 impl Logins {
     /// Like [`Proposer::propose`](crate::node::Proposer::propose), in the name of a client.
@@ -40,6 +42,36 @@ impl Logins {
                 return Err(Failure::TooManyRequests);
             }
         }
+    }
+
+    /// Like [`Logins::propose_for`], for commands of which each is applied only after the success of the one before. Only
+    /// the last may be that of a session. Returns whether all have succeeded. Where possible, they take one commit.
+    pub async fn propose_chain_for(
+        &self,
+        caller: &Caller,
+        mut commands: &[Command],
+    ) -> Result<bool, Failure> {
+        if commands.len() > 1
+            && self.replica.supports(FORWARDED_SERIES_SINCE)
+            && !*self.replica.stopping.borrow()
+            && self.proposer.accepts_series(commands)
+        {
+            let chain = self.proposer.propose_series_untimed(caller.principal.clone(), commands);
+            let results = self.replica.with_timeout(chain).await?;
+            match results.last().expect("the first command is always applied") {
+                Err(failure) if caller.is_outdated_by(failure) => {
+                    commands = &commands[results.len() - 1..];
+                }
+                Err(failure) => return Err(failure.clone()),
+                Ok(last) => return Ok(last.reply.is_success()),
+            }
+        }
+        for command in commands {
+            if !self.propose_for(caller.clone(), command.clone()).await?.reply.is_success() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Like [`Logins::propose_for`], without a timeout.
