@@ -44,6 +44,9 @@ var (
 // errAlarm is an ErrRefused that loops outlast.
 var errAlarm = fmt.Errorf("%w", ErrRefused)
 
+// errTooOld is the ErrUnsupported of a Once.
+var errTooOld = fmt.Errorf("%w: a member is too old to run jobs once for this client: upgrade all members to 0.9.0", ErrUnsupported)
+
 // errDismissed accompanies the ErrLost of a waiter that was removed by force, so that not even a Once queues again.
 var errDismissed = errors.New("the wait was ended by force")
 
@@ -142,6 +145,8 @@ func fromCall(err error) error {
 		kind = ErrDenied
 	case failure.Code == rpc.InvalidArgument || failure.Code == rpc.OutOfRange:
 		kind = ErrInvalid
+	case failure.LacksBegin():
+		kind = errTooOld
 	case failure.Code == rpc.Unimplemented || failure.Reason == "CLUSTER_VERSION":
 		kind = ErrUnsupported
 	case failure.Stale():

@@ -84,9 +84,7 @@ func (h *Held) call(ctx context.Context, call rpc.Call) ([]byte, http.Header, er
 	s := h.lock.client.session
 	// A caller that gets ErrStale finds the context of its work ended.
 	defer h.cancelNow()
-	if call.Check == nil {
-		call.Check = func() error { return h.checkToken(false) }
-	}
+	call.Check = h.checkToken
 	if err := call.Check(); err != nil {
 		return nil, nil, err
 	}
@@ -99,16 +97,13 @@ func (h *Held) call(ctx context.Context, call rpc.Call) ([]byte, http.Header, er
 	return response, metadata, err
 }
 
-// checkToken fails if the token must no longer be sent. The deadline for work does not apply to the result of a [Once].
-func (h *Held) checkToken(isForResult bool) error {
+// checkToken fails if the token must no longer be sent.
+func (h *Held) checkToken() error {
 	s := h.lock.client.session
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.step(protocol.Tick{})
 	isLost := !h.writesUntil.IsZero() && time.Until(h.writesUntil) <= 0
-	if isForResult && h.isUnconfirmed {
-		isLost = !s.machine.Placed(h.handle)
-	}
 	// Another cluster may have given the same token to another holder.
 	_, generation := s.cluster.Home()
 	if h.released || generation != h.generation || isLost {

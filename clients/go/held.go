@@ -53,11 +53,10 @@ type Held struct {
 	err error
 	// cause is that of ctx, from the moment at which its end is decided.
 	cause error
-	// generation is that of the cluster at the grant. writesUntil is set at a loss, and isUnconfirmed if only the
-	// clock has caused that.
-	generation    int
-	writesUntil   time.Time
-	isUnconfirmed bool
+	// lease and generation are the session and the cluster of the grant. writesUntil is set at a loss.
+	lease       int64
+	generation  int
+	writesUntil time.Time
 	// downgrade is closed when a downgrade has ended, with downgradeErr.
 	downgrade    chan struct{}
 	downgradeErr error
@@ -273,6 +272,15 @@ func (h *Held) endWork() error {
 	s.step(protocol.Tick{})
 	h.hasReturned = true
 	return h.state()
+}
+
+// cedeRelease ends the hold of a Once, so that a member may release it together with the result.
+func (h *Held) cedeRelease() {
+	defer h.cancelNow()
+	s := h.lock.client.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	h.end(ErrReleased)
 }
 
 // The session calls the following methods with its mutex.

@@ -8,7 +8,7 @@ import (
 	"math"
 	"time"
 
-	"holdfast.invalid/holdfast/internal/ledger"
+	"holdfast.invalid/holdfast/internal/rpc"
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
@@ -29,7 +29,7 @@ const (
 // The errors of [Once.Do]. Match them with [errors.Is].
 var (
 	// ErrExhausted means that all attempts for an id have failed or crashed. The work has not run in this call.
-	ErrExhausted = ledger.ErrExhausted
+	ErrExhausted = errors.New("holdfast: no attempt is left")
 	// ErrUnrecorded means that the work has succeeded, but its record may not show that. Another caller may repeat it.
 	ErrUnrecorded = errors.New("holdfast: the work has succeeded, but may be repeated")
 )
@@ -40,8 +40,7 @@ var errPanicked = errors.New("the work has panicked or ended its goroutine")
 // are reported by [Once.Do].
 type Once struct {
 	lock                 Lock
-	id                   string
-	terms                ledger.Terms
+	terms                wire.Attempt
 	retryPause           time.Duration
 	hasWait, isUnlimited bool
 	err                  error
@@ -73,18 +72,10 @@ type Done struct {
 // Once describes the work with this id, such as a date or the number of an invoice. All ids of a name take turns at
 // the lock of that name. The record of an id is the key NAME.once/ID, which all libraries and holdfast lock share.
 func (c *Client) Once(name, id string) Once {
-	key, err := ledger.Key(name, id)
-	if err != nil {
-		err = invalid("%w", err)
-	}
 	lock := c.describe(wire.Want{Name: name, Weight: 1, Limit: 1, Value: onceValue})
 	lock.role = onceLock
-	return Once{
-		lock:  lock,
-		id:    id,
-		terms: ledger.Terms{Key: key, Owner: c.config.Owner, Attempts: defaultAttempts},
-		err:   err,
-	}
+	// The member checks the name and the id.
+	return Once{lock: lock, terms: wire.Attempt{Name: name, ID: id, Attempts: defaultAttempts}}
 }
 
 // Attempts limits the attempts of all callers together. The default is 3, and 1 means at most once.
@@ -191,7 +182,7 @@ func (o onceCall) admit(ctx context.Context) (*recorder, Done, error) {
 	if err != nil {
 		return nil, Done{}, err
 	}
-	done := Done{Ran: r.ledger.HasStarted, Attempt: int(r.ledger.Record.Attempt)}
+	done := Done{Ran: r.hasStarted, Attempt: int(r.request.Number)}
 	if !done.Ran {
 		r.held.Release()
 		return nil, done, nil
@@ -199,16 +190,22 @@ func (o onceCall) admit(ctx context.Context) (*recorder, Done, error) {
 	return r, done, nil
 }
 
-// findSuccess reads the record without the lock, through outages within the wait. Unless it returns the attempt that
+// findSuccess looks for a success without the lock, through outages within the wait. Unless it returns the attempt that
 // has succeeded, the caller queues, and meets any refusal or outage again there. A try has the time of only one call.
 func (o onceCall) findSuccess(ctx context.Context) (uint32, error) {
 	ctx, cancel := context.WithTimeout(ctx, max(cmp.Or(o.waitLeft(), forever), minAnswer))
 	defer cancel()
 	for !o.isRefused(ctx) {
-		value, _, err := o.lock.client.Get(ctx, o.terms.Key)
+		response, err := o.lock.client.call(ctx, rpc.Call{Method: wire.BeginMethod, Request: o.terms.Encode(), ReadOnly: true})
 		switch {
 		case err == nil:
-			return ledger.Success(value), nil
+			begun, err := wire.DecodeBegun(response)
+			if err != nil || begun.Verdict != wire.Done {
+				return 0, err
+			}
+			return begun.Attempt, nil
+		case errors.Is(err, ErrInvalid), errors.Is(err, ErrUnsupported):
+			return 0, err
 		case errors.Is(err, ErrUnavailable) && o.lock.wait == 0:
 			return 0, err
 		case !errors.Is(err, ErrUnavailable), pauseFor(ctx, overloadPause) != nil:
@@ -230,12 +227,13 @@ func (o onceCall) isRefused(ctx context.Context) bool {
 func (o onceCall) run(ctx context.Context, r *recorder, work func(context.Context, *Attempt) error) (bool, error) {
 	// A loss after the result is recorded changes nothing.
 	defer r.held.Release()
-	number := r.ledger.Record.Attempt
-	err := r.attempt(context.WithoutCancel(ctx), o.lock.wait, func() error {
-		err := work(r.held.Context(), &Attempt{Held: r.held, ID: o.id, Number: int(number)})
+	number := r.request.Number
+	mayPause := o.retryPause > 0 && number < o.terms.Attempts
+	err := r.attempt(context.WithoutCancel(ctx), o.lock.wait, mayPause, func() error {
+		err := work(r.held.Context(), &Attempt{Held: r.held, ID: o.terms.ID, Number: int(number)})
 		return cmp.Or(err, ctx.Err())
 	})
-	if err == nil || !r.isRecorded || o.retryPause == 0 || number >= o.terms.Attempts {
+	if err == nil || !r.isRecorded || !mayPause {
 		return false, err
 	}
 	pausing, endPause := context.WithCancel(ctx)
@@ -252,7 +250,7 @@ func (o onceCall) waitLeft() time.Duration {
 
 // begin returns a holder that has recorded its start, or has found a success. It queues again after a loss.
 func (o onceCall) begin(ctx context.Context) (*recorder, error) {
-	refused := refusals{events: &o.lock.client.session.events, key: o.terms.Key, until: o.patientUntil}
+	refused := refusals{events: &o.lock.client.session.events, key: recordKey(o.terms), until: o.patientUntil}
 	for {
 		r, err := o.start(ctx)
 		switch {
@@ -286,8 +284,8 @@ func (o *onceCall) start(ctx context.Context) (*recorder, error) {
 	if err != nil {
 		return nil, err
 	}
-	o.terms.TTL = o.lock.client.session.ttl()
-	r := &recorder{held: held, ledger: ledger.New(o.terms, held.Token), events: &o.lock.client.session.events}
+	r := &recorder{held: held, request: o.terms, events: &o.lock.client.session.events}
+	r.request.Lease, r.request.Token = held.lease, held.Token
 	if err := r.start(ctx, o.patientUntil); err != nil {
 		o.terms.Unused = append(o.terms.Unused, held.Token)
 		held.Release()

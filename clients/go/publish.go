@@ -320,7 +320,7 @@ func (p *publications) create(ctx context.Context, keys []string) error {
 	if err != nil {
 		return err
 	}
-	temporary, _, err := wire.DecodeLease(response)
+	temporary, err := wire.DecodeLease(response)
 	if err != nil {
 		return err
 	}

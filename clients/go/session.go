@@ -248,7 +248,6 @@ func (s *session) perform(action protocol.Action) {
 		held.end(fromLost(held.name(), action.Lost))
 		if held.writesUntil = time.Now(); action.Lost.Cause == wire.CauseUnconfirmed {
 			held.writesUntil = held.writesUntil.Add(s.machine.Grace())
-			held.isUnconfirmed = true
 		}
 		if !held.hasReturned {
 			s.events.report(slog.LevelError, "lost", "a lock is lost", "lock", held.name(), "token", held.Token, "reason", action.Lost.Reason)
@@ -270,6 +269,7 @@ func (s *session) granted(held *Held, granted wire.Granted) {
 		s.highest, s.highestBefore = 0, 0
 	}
 	s.highest = max(s.highest, granted.Token)
+	held.lease = s.machine.Lease()
 	_, held.generation = s.cluster.Home()
 	if held.grant(granted); s.logsAll {
 		s.events.note(slog.LevelDebug, "granted", "a lock is granted", "lock", held.name(), "token", held.Token)

@@ -1,7 +1,5 @@
-//! The record of a job that runs once for each id, and what it allows the holder of the job's lock to do.
-//!
-//! These rules are pure. The Rust library applies them in its caller, and a member for callers over HTTP.
-//! `tests/clients/once.md` specifies them for all languages.
+//! What members, the Rust library and the CLI share about a job that runs once for each id: its options, and the format
+//! of its record. Members write that record, in `lock/once/`.
 
 use std::fmt;
 use std::time::Duration;
@@ -36,23 +34,6 @@ pub struct Plan {
     pub attempts: Option<u32>,
     pub retention: Option<Duration>,
     pub retry_pause: Option<Duration>,
-}
-
-/// What a holder does about the record that it has read.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Decision {
-    Skip(Record),
-    Start { attempt: u32 },
-}
-
-/// Why a record allows no attempt. Each text names the command that clears the record.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    #[error("{0}")]
-    Unreadable(String),
-    /// All attempts have failed or crashed.
-    #[error("{0}")]
-    Exhausted(String),
 }
 
 impl Plan {
@@ -101,33 +82,9 @@ impl Plan {
         self.retry_pause.filter(|_| self.has_attempt_after(attempt))
     }
 
-    fn has_attempt_after(&self, attempt: u32) -> bool {
+    /// Whether the limit allows another attempt.
+    pub fn has_attempt_after(&self, attempt: u32) -> bool {
         attempt < self.attempts.unwrap_or(u32::MAX)
-    }
-
-    /// `value` is that of the record, if it exists. This call has lost the holds with the `unused` tokens before any work.
-    pub fn decide(&self, value: Option<&[u8]>, unused: &[i64]) -> Result<Decision, Refusal> {
-        let Some(value) = value else { return Ok(Decision::Start { attempt: 1 }) };
-        let cure = format!("to run it again, use `{}`", self.clear_command());
-        let record = Record::parse(value).map_err(|cause| {
-            Refusal::Unreadable(format!(
-                "the record {:?} cannot be read: {cause}; {cure}",
-                self.key()
-            ))
-        })?;
-        let Record { state, attempt, owner, token, detail, .. } = record.clone();
-        let end = match state {
-            State::Succeeded => return Ok(Decision::Skip(record)),
-            State::Started if unused.contains(&token) => return Ok(Decision::Start { attempt }),
-            _ if self.has_attempt_after(attempt) => {
-                return Ok(Decision::Start { attempt: attempt + 1 });
-            }
-            State::Started => "has recorded no result".to_owned(),
-            State::Failed => format!("has failed with {:?}", detail.unwrap_or_default()),
-        };
-        Err(Refusal::Exhausted(format!(
-            "{self} has no attempt left: attempt {attempt} by {owner:?} {end}; {cure}"
-        )))
     }
 }
 
@@ -164,7 +121,7 @@ pub fn job_of(key: &[u8]) -> Option<&[u8]> {
     Some(&key[..end])
 }
 
-/// The latest attempt at an id. Times are in Unix milliseconds, by the clock of its owner.
+/// The latest attempt at an id. Times are in Unix milliseconds, by the clock of its writer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub state: State,
@@ -292,58 +249,13 @@ mod tests {
     }
 
     #[test]
-    fn only_an_id_without_a_success_and_with_an_attempt_left_starts() {
-        let decide = |state: &str, attempt: u32| {
-            let value = format!(r#"{{"state":"{state}","attempt":{attempt},"later":[]}}"#);
-            plan("a", "1").decide(Some(value.as_bytes()), &[])
-        };
-        assert_eq!(plan("a", "1").decide(None, &[]), Ok(Decision::Start { attempt: 1 }));
-        for attempt in [1, 3, u32::MAX] {
-            let decision = decide("succeeded", attempt);
-            assert!(matches!(decision, Ok(Decision::Skip(it)) if it.attempt == attempt));
-        }
-        for state in ["started", "failed"] {
-            assert_eq!(decide(state, 2), Ok(Decision::Start { attempt: 3 }));
-            assert!(matches!(decide(state, 3), Err(Refusal::Exhausted(_))));
-        }
-    }
-
-    #[test]
-    fn a_start_without_work_costs_its_caller_no_attempt() {
-        let value = br#"{"state":"started","attempt":3,"token":7}"#;
-        let decide = |unused| plan("a", "1").decide(Some(value), unused);
-        assert_eq!(decide(&[7, 9]), Ok(Decision::Start { attempt: 3 }));
-        assert!(matches!(decide(&[9]), Err(Refusal::Exhausted(_))));
-    }
-
-    #[test]
-    fn an_unreadable_record_is_named() {
-        for value in [
-            "",
-            "{}",
-            r#"["succeeded",1,"",1,1,1,""]"#,
-            r#"{"state":"paused","attempt":1}"#,
-            r#"{"state":"failed","attempt":0}"#,
-        ] {
-            let error = plan("a", "1").decide(Some(value.as_bytes()), &[]).unwrap_err();
-            assert!(
-                matches!(error, Refusal::Unreadable(text) if text.contains("a.once/1")),
-                "{value}"
-            );
-        }
-    }
-
-    #[test]
     fn the_advice_can_be_pasted_into_a_shell() {
         for (name, id, command) in [
-            ("a/b", "2030-01-31", "`holdfast runs a/b 2030-01-31 --clear`"),
-            ("a b", "it's $1", r"`holdfast runs 'a b' 'it'\''s $1' --clear`"),
-            ("a", "-1", "`holdfast runs --clear -- a -1`"),
+            ("a/b", "2030-01-31", "holdfast runs a/b 2030-01-31 --clear"),
+            ("a b", "it's $1", r"holdfast runs 'a b' 'it'\''s $1' --clear"),
+            ("a", "-1", "holdfast runs --clear -- a -1"),
         ] {
-            for value in [r#"{"state":"failed","attempt":3}"#, "unreadable"] {
-                let error = plan(name, id).decide(Some(value.as_bytes()), &[]).unwrap_err();
-                assert!(error.to_string().ends_with(command), "{error}");
-            }
+            assert_eq!(plan(name, id).clear_command(), command);
         }
     }
 

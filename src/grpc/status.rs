@@ -16,8 +16,8 @@ use holdfast_raft::replica::disk_space::{DiskSpace, DiskState};
 use holdfast_state_machine::{Alarm, Rejection};
 
 pub use own::{
-    LockRefusal, accounts_status, bad_revocation, bad_rotation, holdfast_status,
-    late_first_message, misread_json, refused_password, session_status, too_many_lost_holds,
+    LockRefusal, accounts_status, bad_request, bad_revocation, bad_rotation, holdfast_status,
+    late_first_message, needs_prefix, refused_password, session_status, too_many_lost_holds,
 };
 
 use holdfast_messages::reason::with_reason;

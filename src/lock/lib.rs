@@ -28,6 +28,7 @@
 //! | [`request`] | the kinds of call |
 //! | [`leader`], [`peer_service`] | the wait on the leader, and how a follower asks for it |
 //! | [`shared_claims`] | which calls of this member depend on the same key |
+//! | [`once`] | the record of a job that runs once, for sessions and HTTP |
 //! | [`endings`] | the losses that holders report |
 //! | [`returning`] | which calls are exempt from their user's share |
 //! | [`server_leases`] | the leases of calls that bring none |
@@ -39,6 +40,7 @@ pub mod etcd_service;
 pub mod http;
 pub mod leader;
 pub mod locks;
+pub mod once;
 pub mod peer_service;
 pub mod polled;
 pub mod request;

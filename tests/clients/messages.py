@@ -19,6 +19,7 @@ def _classes() -> dict[str, Any]:
         protoc = [sys.executable, "-m", "grpc_tools.protoc", "--proto_path=.", "--include_imports"]
         files = [
             "holdfast/v1/accounts.proto",
+            "holdfast/v1/jobs.proto",
             "holdfast/v1/locks.proto",
             "holdfast/v1/losses.proto",
             "etcd/auth.proto",

@@ -12,6 +12,8 @@ FRAME_HEAD_BYTES = 9
 PREFACE_BYTES = 24
 DATA, HEADERS, RST_STREAM, GOAWAY = 0, 1, 3, 7
 NO_ERROR, PROTOCOL_ERROR, REFUSED_STREAM, LAST_ERROR_CODE = 0, 1, 7, 13
+# In an AttemptRequest: the id 1, and the tag of the lease.
+WITH_LOCK = "\x12\x011\x18"
 
 
 class Balancer(Proxy):
@@ -105,7 +107,7 @@ class Breaker(Proxy):
 
 
 class StartDelay(Proxy):
-    """Keeps the write of a start of `once` back until `passes_start` is set. Needs plain text."""
+    """Delays the start of id 1 of the job `a` until `passes_start` is set. Needs plain text."""
 
     def __init__(self, target: str) -> None:
         self._member = ("127.0.0.1", int(target.split(":")[2]))
@@ -116,7 +118,7 @@ class StartDelay(Proxy):
         with client, suppress(OSError), socket.create_connection(self._member) as member:
             threading.Thread(target=self._copy, args=(member, client), daemon=True).start()
             while data := client.recv(1 << 16):
-                if b'"started"' in data:
+                if WITH_LOCK.encode() in data:
                     self.has_start.set()
                     self.passes_start.wait()
                 member.sendall(data)

@@ -113,7 +113,7 @@ class Stream:
 
 @dataclass
 class KeyCall:
-    """A call of etcd's KV service or a report of losses, which waits for `answer`."""
+    """A call of etcd's KV service or of `once`, or a report of losses, which waits for `answer`."""
 
     method: str
     request: Any
@@ -184,6 +184,9 @@ class Server:
             "holdfast.v1.Locks": {
                 "Session": stream(partial(self._session, endpoint)),
                 "Get": unary(self._get),
+            },
+            "holdfast.v1.Jobs": {
+                method: unary(partial(self._job_call, method)) for method in ("Begin", "Finish")
             },
             "holdfast.v1.Losses": {"Report": unary(self._report)},
             "etcdserverpb.Auth": {"Authenticate": unary(self._authenticate)},
@@ -280,21 +283,31 @@ class Server:
             status.apply(context)
         return b""
 
-    def _key_call(self, method: str, request: bytes, context: grpc.ServicerContext) -> bytes:
-        metadata = dict(context.invocation_metadata())
-        call = KeyCall(method, etcd(f"{method}Request").FromString(request), metadata)
+    def _await_answer(self, method: str, request: Any, context: grpc.ServicerContext) -> None:
+        call = KeyCall(method, request, dict(context.invocation_metadata()))
         if not context.add_callback(partial(call.answer, NO_LEADER)):
-            return b""
+            return
         self.key_calls.put(call)
         status, checked = call.answers.get()
         if status:
             status.apply(context)
         elif checked:
             context.send_initial_metadata((("holdfast-fence-checked", str(checked)),))
+
+    def _job_call(self, method: str, encoded: bytes, context: grpc.ServicerContext) -> bytes:
+        """There is no record, so each holder begins the first attempt."""
+        request = holdfast("AttemptRequest").FromString(encoded)
+        self._await_answer(method, request, context)
+        begun = {"verdict": "WORK", "attempt": 1} if method == "Begin" and request.token else {}
+        return bytes(holdfast("BeginResponse")(**begun).SerializeToString())
+
+    def _key_call(self, method: str, encoded: bytes, context: grpc.ServicerContext) -> bytes:
+        request = etcd(f"{method}Request").FromString(encoded)
+        self._await_answer(method, request, context)
         response = etcd(f"{method}Response")(header={"revision": 1})
         if method == "Txn":
             response.succeeded = True
-            for operation in call.request.success:
+            for operation in request.success:
                 kind = operation.WhichOneof("request").replace("request", "response")
                 getattr(response.responses.add(), kind).SetInParent()
         return bytes(response.SerializeToString())

@@ -439,7 +439,8 @@ def test_once_can_be_repeated_at_any_member_without_a_further_attempt(cluster: C
 
     second = start(0, request_id=None).expect(200)
     assert (second["attempt"], second["crashed"]) == (2, None)
-    call(cluster, "release", **failure).expect(410)
+    call(cluster, "release", **failure).expect(200)
+    assert record(cluster, "job.once/1")["state"] == "started"
     reserve = start(1, request_id=str(uuid4()), wait_seconds=600, keep_place_seconds=300)
     cluster.await_places("job", 2)
     for member in range(MEMBERS):
@@ -514,10 +515,12 @@ def test_a_record_lasts_through_the_work_and_then_for_its_retention(single: Clus
     )
     single.post("/v3/lease/revoke", {"ID": started["lease"]})
     call(single, "renew", handle=handle).expect(200)
-    assert record(single, "job.once/1") | {"started_ms": 0} == started | {"started_ms": 0}
+    restored = record(single, "job.once/1")
+    assert restored == started | {name: restored[name] for name in ("started_ms", "lease")}
+    assert ttl(restored["lease"]) == 600 + 2 * 3600
     call(single, "release", handle=handle, result="succeeded").expect(200)
     assert ttl(record(single, "job.once/1")["lease"]) == 600
-    eventually("the empty lease is revoked", lambda: ttl(started["lease"]) == 0)
+    assert ttl(restored["lease"]) == 0
 
     crashed = call(single, "acquire", **terms, once="2").expect(200)["handle"]
     call(single, "release", handle=crashed).expect(200)
@@ -530,9 +533,10 @@ def test_a_record_lasts_through_the_work_and_then_for_its_retention(single: Clus
     assert record(single, "job.once/2")["state"] == "started"
 
 
-def test_a_result_that_is_refused_keeps_its_lock(single: Cluster) -> None:
+@pytest.mark.parametrize("terms", [{}, {"retention_seconds": 600}])
+def test_a_result_that_is_refused_keeps_its_lock(single: Cluster, terms: dict[str, int]) -> None:
     alarm = {"memberID": 1, "alarm": "NOSPACE"}
-    grant = call(single, "acquire", name="job", once="1", ttl_seconds=3600).expect(200)
+    grant = call(single, "acquire", name="job", once="1", ttl_seconds=3600, **terms).expect(200)
     result = {"handle": grant["handle"], "result": "succeeded"}
     single.post("/v3/maintenance/alarm", alarm | {"action": "ACTIVATE"})
     assert call(single, "release", **result).expect(503)["error"] == "no_space"

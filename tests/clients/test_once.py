@@ -7,10 +7,12 @@ import json
 import sys
 import time
 from base64 import b64decode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import grpc
 import pytest
@@ -18,17 +20,14 @@ import pytest
 from cluster import ETCDCTL, Cluster, RecommendedCluster
 from drivers import CLIENTS, ROOT, Call, Driver, lock
 from inbox import PATIENCE, eventually
-from messages import etcd
-from middleboxes import PROTOCOL_ERROR, RST_STREAM, Breaker, StartDelay
+from middleboxes import PROTOCOL_ERROR, RST_STREAM, WITH_LOCK, Breaker, StartDelay
 from scene import GRACE, TTL, Scene
 from scripted import NO_LEADER, STALE_TOKEN, KeyCall, Status
 from test_manual import go_module, rustc_flags
 from test_manual import run as run_program
 
-NO_SPACE = Status(
-    grpc.StatusCode.RESOURCE_EXHAUSTED, text="etcdserver: mvcc: database space exceeded"
-)
-DENIED = Status(grpc.StatusCode.PERMISSION_DENIED, text="etcdserver: permission denied")
+NO_SPACE = Status(grpc.StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE", "holdfast: the store is full")
+DENIED = Status(grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED", "holdfast: denied")
 GRPC_PREFIX_BYTES = 5
 # Seconds.
 SHORT_TTL = 10
@@ -382,61 +381,101 @@ def test_unknown_outcomes_and_late_duplicates_change_nothing(single: Cluster) ->
     breaker = single.enter_context(closing(Breaker(single.endpoints[0])))
     address = single.endpoints[0].removeprefix("http://")
     channel = single.enter_context(grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]))
-    txn = channel.unary_unary("/etcdserverpb.KV/Txn", None, etcd("TxnResponse").FromString)
+
+    def repeat(method: str, frame: bytes) -> None:
+        send = channel.unary_unary(f"/holdfast.v1.Jobs/{method}")
+        send(frame[GRPC_PREFIX_BYTES:], timeout=PATIENCE.get())
+
     for driver in single.connect_all([breaker]):
-        for run, is_processed in (("applied", True), ("dropped", False)):
-            before = breaker.broken
-            breaker.break_call('"started"', RST_STREAM, PROTOCOL_ERROR, is_processed=is_processed)
-            call = working(once(driver, run, attempts=1))
+        for is_processed in (True, False):
+            before, name = breaker.broken, f"{driver.client}-{is_processed}"
+            breaker.break_call(WITH_LOCK, RST_STREAM, PROTOCOL_ERROR, is_processed=is_processed)
+            call = working(once(driver, "1", name, attempts=1, fail=True))
             start = breaker.request
-            breaker.break_call('"succeeded"', RST_STREAM, PROTOCOL_ERROR, is_processed=is_processed)
-            completes(call)
+            breaker.break_call(WITH_LOCK, RST_STREAM, PROTOCOL_ERROR, is_processed=is_processed)
+            assert call.release().fails("other")["message"] == "the work has failed"
             assert breaker.broken == before + 2
-            # Without their fences, as if they had arrived before the release.
-            for duplicate in (start, breaker.request):
-                assert not txn(duplicate[GRPC_PREFIX_BYTES:], timeout=PATIENCE.get()).succeeded
-            pair = stored(single, key_of(driver, run))
-            assert (pair["state"], pair["attempt"], pair["version"]) == ("succeeded", 1, 2)
+            completes(working(once(driver, "1", name), 2))
+            # Although another attempt has followed, the member still finds this result.
+            repeat("Finish", breaker.request)
+            with pytest.raises(grpc.RpcError, match="stale token"):
+                repeat("Begin", start)
+            pair = stored(single, f"{name}.once/1")
+            assert (pair["state"], pair["attempt"], pair["version"]) == ("succeeded", 2, 4)
 
 
-@on_shared_cluster
-def test_the_deliberate_defect_is_found(shared: Cluster, client: str) -> None:
-    driver = shared.connect(client, HOLDFAST_CLIENT_DEFECT="repeat-success")
-    completes(working(once(driver, "1", f"app/defect/{client}")))
-    with pytest.raises(AssertionError, match="granted"):
-        skips(once(driver, "1", f"app/defect/{client}"))
+def test_a_run_takes_three_entries_and_a_skip_none(cluster: Cluster, client: str) -> None:
+    def run(driver: Driver, id: str, **options: Any) -> None:
+        working(once(driver, id, "job", **options)).release().next("done")
+        # This adds an entry, and follows the library's own Leave, which must add none.
+        driver.hold(lock(id))
+
+    # A follower forwards the result and the release together.
+    follower = cluster.proxy(cluster.endpoints[cluster.leader() - 1])
+    driver = cluster.connect(client, [follower], ttl=3600)
+    for options in ({}, {"retention": 3600}, {"fail": True}):
+        takes_entries(cluster, 3 + 1, partial(run, driver, **options))
+    run(driver, "done")
+    takes_entries(cluster, 0, lambda _: skips(once(driver, "done", "job")))
+    history = cluster.holdfast("locks", "history", "job", "--json").stdout
+    assert {json.loads(row)["end"] for row in history.splitlines()} == {"released"}
+    assert not driver.log.seen("lost")
 
 
-# The scripted server has no record, and gives each write the revision 1.
+def test_the_command_and_http_commit_no_more_than_they_must(single: Cluster) -> None:
+    def command(id: str) -> None:
+        assert single.holdfast("lock", "job", "--once", id, "--", "true").returncode == 0
+
+    def over_http(id: str) -> None:
+        terms = {"name": "job", "once": id, "retention_seconds": 600}
+        handle = single.post("/v1/locks/acquire", terms)["handle"]
+        single.post("/v1/locks/release", {"handle": handle, "result": "succeeded"})
+
+    # A lock of the command takes three.
+    takes_entries(single, 3 + 2, command)
+    command("done")
+    takes_entries(single, 0, lambda _: command("done"))
+    takes_entries(single, 3, over_http)
+
+
+def takes_entries(cluster: Cluster, most: int, call: Callable[[str], None]) -> None:
+    """Passes new ids to `call`, until none of the leader's own entries falls into a round."""
+
+    def applied() -> int:
+        # This read waits until the member has applied all that is committed.
+        cluster.post("/v3/kv/range", {"key": "YQ=="})
+        return int(cluster.post("/v3/maintenance/status", {})["raftAppliedIndex"])
+
+    def fits() -> bool:
+        before = applied()
+        call(uuid4().hex)
+        print("entries:", count := applied() - before)
+        return count <= most
+
+    eventually(f"a call takes at most {most} entries", fits)
 
 
 def expect_write(scene: Scene, state: str, token: int = 5) -> KeyCall:
     write = scene.server.key_calls.take(f"the write of {state}")
-    (compare,), (operation,) = write.request.compare, write.request.success
-    assert json.loads(operation.request_put.value)["state"] == state
-    assert write.fences("holdfast-fence") == [b"a=%d" % token]
-    assert (compare.key, compare.target) == (b"a.once/1", compare.MOD)
-    assert compare.mod_revision == (0 if state == "started" else 1)
+    request = write.request
+    assert (request.name, request.id, request.token) == (b"a", b"1", token)
+    if state == "started":
+        assert write.method == "Begin"
+    else:
+        assert (write.method, request.Outcome.Name(request.outcome)) == ("Finish", state.upper())
     return write
 
 
 def queued(scene: Scene, **options: Any) -> Call:
-    """Starts a call, and answers its read without the lock."""
+    """Starts a call, and answers its look for a success."""
     call = once(scene.driver, "1", "a", **options)
-    read = scene.server.key_calls.take("the first read")
-    assert not read.request.success[0].request_range.serializable
-    read.answer(checked=0)
+    expect_write(scene, "started", token=0).answer()
     return call
 
 
 def grant(scene: Scene, token: int = 5) -> KeyCall:
-    """Grants the lock and answers the read. Returns the write of the start."""
+    """Grants the lock. Returns the write of the start."""
     scene.stream.grant(scene.stream.expect("enter"), token)
-    read = scene.server.key_calls.take("the read")
-    (operation,) = read.request.success
-    # It reads one key, so the number of earlier ids does not matter.
-    assert (operation.request_range.key, operation.request_range.range_end) == (b"a.once/1", b"")
-    read.answer()
     return expect_write(scene, "started", token)
 
 
@@ -458,6 +497,7 @@ def test_work_waits_for_its_start_and_queues_again_after_a_loss(scene: Scene) ->
     grant(scene).answer(STALE_TOKEN)
     grant(scene, token=6).answer(NO_SPACE)
     start = expect_write(scene, "started", token=6)
+    assert list(start.request.unused) == [5]
     scene.settle()
     assert not call.seen("granted")
     start.answer()
@@ -465,6 +505,33 @@ def test_work_waits_for_its_start_and_queues_again_after_a_loss(scene: Scene) ->
     call.release()
     expect_write(scene, "succeeded", token=6).answer(STALE_TOKEN)
     call.fails("unrecorded")
+
+
+def test_an_old_member_refuses_a_call_clearly_and_passes_a_result_on(scene: Scene) -> None:
+    def unknown(method: str) -> Status:
+        text = f"unknown method {method} for service holdfast.v1.Jobs"
+        return Status(grpc.StatusCode.UNIMPLEMENTED, text=text)
+
+    scene.connect()
+    refused = once(scene.driver, "1", "a")
+    expect_write(scene, "started", token=0).answer(unknown("Begin"))
+    assert "upgrade all members" in refused.next("granted", "done")["message"]
+    assert not scene.stream.received("enter")
+    call, result = reach_the_result(scene)
+    result.answer(unknown("Finish"))
+    expect_write(scene, "succeeded").answer()
+    call.succeeds()
+
+
+def test_a_result_is_repeated_after_the_release_that_it_has_caused(scene: Scene) -> None:
+    scene.connect()
+    call, result = reach_the_result(scene)
+    assert result.request.release
+    scene.stream.send("lost", id=scene.stream.received("enter")[-1].id, cause="KEY_DELETED")
+    scene.settle()
+    result.answer(NO_LEADER)
+    expect_write(scene, "succeeded").answer()
+    assert call.succeeds()["ran"]
 
 
 def test_no_work_begins_if_the_lock_ends_while_its_start_is_confirmed(scene: Scene) -> None:
@@ -493,7 +560,7 @@ def test_a_start_is_refused_for_a_minute_or_the_whole_wait(
         expect_write(scene, "started").answer()
         working(call)
     else:
-        assert "space exceeded" in refuses(call, "other")
+        assert "is full" in refuses(call, "other")
 
 
 @pytest.mark.parametrize(
@@ -512,14 +579,14 @@ def test_a_refused_lock_is_requested_for_a_minute_or_the_whole_wait(
         grant(scene).answer()
         working(call)
     else:
-        assert "space exceeded" in refuses(call, "other")
+        assert "is full" in refuses(call, "other")
 
 
 def test_a_try_is_not_repeated_in_a_full_store(scene: Scene) -> None:
     scene.connect()
     call = queued(scene, wait=0, retry_pause=1)
     refuse_the_lock(scene, scene.stream.expect("enter"))
-    assert "space exceeded" in refuses(call, "other")
+    assert "is full" in refuses(call, "other")
 
 
 @pytest.mark.parametrize("stop", ["cancel", "close"])
@@ -546,8 +613,6 @@ def test_a_call_that_is_stopped_during_its_start_takes_it_back(
             closing_call.succeeds()
     found = json.loads(single.etcdctl("get", "-w=json", key))
     assert [b64decode(it["value"]) for it in found.get("kvs", [])] == [earlier] * bool(earlier)
-    # The place, the start, its undoing, and the end of the place.
-    assert found["header"]["revision"] == 1 + bool(earlier) + 4
 
 
 @pytest.mark.parametrize("client", [it for it in CLIENTS if it != "rust"])
@@ -597,7 +662,7 @@ def test_a_result_is_offered_for_a_further_wait(scene: Scene, wait: int, limit: 
     expect_write(scene, "succeeded")
     assert not scene.stream.left()
     scene.jump(PATIENCE.get())
-    assert "space exceeded" in call.fails("unrecorded")["message"]
+    assert "is full" in call.fails("unrecorded")["message"]
     scene.stream.expect("leave")
 
 
@@ -623,7 +688,9 @@ def test_a_failure_is_returned_if_the_next_turn_is_refused(scene: Scene) -> None
     call = queued(scene, retry_pause=0.01, fail=True)
     grant(scene).answer()
     working(call).release()
-    expect_write(scene, "failed").answer()
+    failure = expect_write(scene, "failed")
+    assert not failure.request.release, "the pause keeps the lock"
+    failure.answer()
     scene.server.key_calls.take("the read without the lock").answer(DENIED)
     grant(scene, token=6).answer(DENIED)
     assert call.fails("other")["message"] == "the work has failed"

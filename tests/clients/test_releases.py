@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -16,6 +17,7 @@ from cluster import Cluster
 from drivers import CLIENTS, LISTED_ORDER, PROGRAM, ROOT, Driver, lock
 from inbox import eventually
 from judge import judge
+from test_once import completes, once, skips, working
 from test_together import SHARDS, contention, owner, ownerships, work_once
 
 PROGRAMS = Path(os.environ.get("HOLDFAST_RELEASES", ""))
@@ -129,3 +131,31 @@ def test_its_cluster_cannot_guard_a_delete_so_that_needs_force(
             assert "too old" in message
             assert "force" in message.lower()
             assert driver.result("delete_prefix", key="config/", force=True) == 1
+
+
+def test_jobs_run_once_at_each_upgraded_member_and_are_shared_with_its_libraries(
+    release: str, tmp_path: Path
+) -> None:
+    program = tmp_path / "holdfast"
+    program.write_text(f'#!/bin/sh\nexec "{PROGRAMS / release}" "$@"\n')
+    program.chmod(0o755)
+    with Cluster(program=str(program)) as cluster:
+        old = connect_its_libraries(release, cluster, tmp_path)
+        for driver in cluster.connect_all():
+            assert "upgrade all members" in once(driver, "1").next("granted", "done")["message"]
+        refused = cluster.holdfast("lock", "job", "--once=1", "--", "echo")
+        assert (refused.returncode, refused.stdout) == (1, "")
+        assert "upgrade all members" in refused.stderr
+
+        program.write_text(f'#!/bin/sh\nHOLDFAST_HOLD_VERSION=true exec "{PROGRAM}" "$@"\n')
+        for member, proxy in enumerate(cluster.proxies()):
+            cluster.do("restart", member=member)
+            for new, other in zip(cluster.connect_all([proxy]), cycle(old), strict=False):
+                run = partial(once, run=f"{new.client}-{member}", name="job", retention=600)
+                working(run(other, fail=True)).release().fails("other")
+                second = working(run(new), 2)
+                standby = run(other)
+                cluster.await_places("job", 2)
+                completes(second)
+                skips(standby, 2)
+                skips(run(new), 2)

@@ -1,10 +1,9 @@
 """The deliberate defects and the shifted clock of the conformance suite, as patches."""
 
 import math
-from dataclasses import replace
 from typing import Any
 
-from holdfast_client import _clock, _engine, _ledger, _login, _machine
+from holdfast_client import _clock, _engine, _login, _machine
 
 Machine: Any = _machine.Machine
 _real_now = _clock.now
@@ -30,11 +29,6 @@ def install(defect: str) -> None:
             self._by_id.pop(request.id, None)
         release(self, handle)
 
-    decide = _ledger.Ledger._decide
-
-    def decide_as_if_failed(self: Any, last: Any, now_ms: int) -> None:
-        decide(self, last and replace(last, state=_ledger.State.FAILED), now_ms)
-
     patches: dict[str, tuple[type, str, object]] = {
         "until-from-answer": (Machine, "_confirm", lambda self, _: confirm(self, self._now)),
         "leave-before-return": (Machine, "_lose", lose_and_leave),
@@ -42,7 +36,6 @@ def install(defect: str) -> None:
         "ignore-silence": (Machine, "_silent_at", lambda _: math.inf),
         "keep-refused-token": (_login.Login, "forget", lambda _: None),
         "inherit-guards": (_engine.Engine, "is_inherited", lambda _: False),
-        "repeat-success": (_ledger.Ledger, "_decide", decide_as_if_failed),
         "ignore-watchdog": (Machine, "_stalled_at", lambda _: math.inf),
     }
     if defect:

@@ -17,6 +17,10 @@ pub const NO_USER: &str = "user name is empty";
 /// The text for a method that the server lacks. A member of Holdfast has all that the library calls.
 const NOT_HOLDFAST: &str = "the endpoint is etcd or etcd's gRPC proxy, which lacks Holdfast's API for locks and \
     elections: connect to members of Holdfast, or use `etcdctl lock` or a client of etcd";
+/// How a member of the previous release refuses a call of `once`, and what that means.
+pub(crate) const NO_BEGIN: &str = "unknown method Begin for service holdfast.v1.Jobs";
+const TOO_OLD: &str =
+    "a member is too old to run jobs once for this client: upgrade all members to 0.9.0";
 /// The endings of etcd's texts for a token that a new login can replace.
 const TOKEN_ERRORS: [&str; 4] =
     ["invalid auth token", "revision of auth store is old", "revision in header is old", NO_USER];
@@ -169,7 +173,12 @@ impl Error {
             _ => Reason::Unknown,
         });
         let is_not_holdfast = reason == Reason::ClusterVersion && named.is_none();
-        Error::refusal(reason, if is_not_holdfast { NOT_HOLDFAST } else { message })
+        let text = match message {
+            NO_BEGIN => TOO_OLD,
+            _ if is_not_holdfast => NOT_HOLDFAST,
+            _ => message,
+        };
+        Error::refusal(reason, text)
     }
 }
 

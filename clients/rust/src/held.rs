@@ -65,8 +65,6 @@ pub struct Grant {
     lease: i64,
     /// As granted. Only weights and limits change later.
     places: Arc<[Place]>,
-    /// In an [unchecked](Grant::unchecked) handle, the generation of the cluster that has granted the token.
-    generation: Option<u64>,
 }
 
 /// A request that leaves when this is dropped.
@@ -99,7 +97,7 @@ impl Held {
             return Err(Error::Unavailable("a member has granted other names".to_owned()));
         }
         let (token, revision, places) = (granted.token, granted.revision, granted.places.into());
-        let grant = Grant { view, token, revision, lease, places, generation: None };
+        let grant = Grant { view, token, revision, lease, places };
         Ok(Held { grant, ticket })
     }
 
@@ -120,6 +118,13 @@ impl Held {
         grant.view.stop();
         drop(self);
         grant.released().await
+    }
+
+    /// Returns whether a member may release the places of this stopped hold, because no other guard keeps them.
+    pub(crate) fn cede_release(&self) -> bool {
+        let is_last = Arc::strong_count(&self.ticket) == 1;
+        self.view.state.modify(|state| state.has_ceded_release = is_last);
+        is_last
     }
 
     /// Polls `work` as long as the locks are held. Afterwards, or if this is dropped, clones of the guard are invalid.
@@ -233,20 +238,8 @@ impl Grant {
         if self.view.session.is_inherited() {
             return Err(Loss::new(Cause::Forked));
         }
-        if self.generation.is_some_and(|it| it != self.view.session.route.generation()) {
-            return Err(Loss::new(Cause::SessionEnded));
-        }
         self.view.session.handle(Event::Tick);
         self.view.state.borrow().loss.clone().map_or(Ok(()), Err)
-    }
-
-    /// A handle for calls about which only the cluster's fence decides. It reports no loss unless that cluster is
-    /// replaced, because the new one may give the same token to another holder.
-    pub(crate) fn unchecked(&self) -> Grant {
-        let mut grant = self.clone();
-        grant.view.state = SharedState::default();
-        grant.generation = Some(self.view.session.route.generation());
-        grant
     }
 
     /// Waits until the locks are no longer held.

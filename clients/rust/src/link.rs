@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-use crate::error::{CLUSTER, Error, root_cause};
+use crate::error::{CLUSTER, Error, NO_BEGIN, root_cause};
 use crate::login::{Login, TOKEN, Token};
 use crate::pb::etcd::TxnResponse;
 use crate::pb::holdfast::{Reason, SessionRequest, SessionResponse};
@@ -272,11 +272,12 @@ pub(crate) fn is_grpc(headers: &http::HeaderMap) -> bool {
 }
 
 /// Whether this is how a proxy that speaks gRPC answers a call for which it has no route. A member of the previous
-/// release lacks only the service Keys.
+/// release lacks the service Keys and the calls of `once`. Only the first of those fails there: a result must go on to
+/// another member.
 pub(crate) fn has_no_route(status: &Status) -> bool {
     status.code() == Code::Unimplemented
         && !status.metadata().contains_key("holdfast-reason")
-        && status.message() != "unknown service holdfast.v1.Keys"
+        && !["unknown service holdfast.v1.Keys", NO_BEGIN].contains(&status.message())
 }
 
 pub(crate) fn from_proxy() -> Status {

@@ -31,6 +31,8 @@ pub(crate) struct State {
     pub was_interrupted: bool,
     /// The callbacks of `on_lost` that have not ended.
     pub aborts: usize,
+    /// A member releases the places together with the result of `once`, so their end is no loss.
+    pub has_ceded_release: bool,
     /// No guard is left.
     pub is_dropped: bool,
     pub relaxing: VecDeque<oneshot::Sender<Result<(), Error>>>,
@@ -66,7 +68,7 @@ impl State {
                 // The caller may have stopped waiting.
                 _ = self.relaxing.pop_front().map(|caller| caller.send(answer));
             }
-            Update::Left(loss) => self.left = Some(loss),
+            Update::Left(loss) => self.left = Some(loss.filter(|_| !self.has_ceded_release)),
         }
     }
 }

@@ -2,12 +2,13 @@
 
 use std::io::{self, IsTerminal};
 use std::num::NonZeroU32;
+use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use holdfast_client::internal::once::{self, Patience, Start, Started, Turn};
+use holdfast_client::internal::once::{self, Keeping, Patience, Start, Started, Turn};
 use holdfast_client::{Client, Error, Grant, Held};
-use holdfast_common::once::{DEFAULT_ATTEMPTS, Expectation, Plan, Record};
+use holdfast_common::once::{DEFAULT_ATTEMPTS, Expectation, Plan};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::options::Mode;
@@ -20,6 +21,8 @@ use crate::cli::{duration, notice};
 pub const DEFAULT_TTL: Duration = Duration::from_secs(60);
 /// Cron mails all output, so without a terminal a caller reports only a longer outage.
 pub const REPORT_OUTAGE_AFTER: Duration = Duration::from_secs(60);
+/// A caller opens no session while it looks for a success, unless that takes this long. So a skip costs no commit.
+const SESSIONLESS_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Args)]
 pub struct OnceOptions {
@@ -114,17 +117,27 @@ pub(super) async fn admit(
     let Mode::Once(plan) = &wanted.mode else {
         return Ok(Admission::Run(place::acquire(client, wanted, deadline).await?, None));
     };
-    // This opens the session, whose state reports and limits an outage during the read too.
-    client.is_connected();
-    let success = once::find_success(client, plan, time_left(deadline)).await?;
-    // The work matters more than its alert, and the next call tries again.
-    if let Some(max_age) = wanted.max_age
-        && let Err(error) = store_max_age(client, &plan.name, max_age).await
-    {
-        notice::print(format_args!("warning: --max-age was not stored: {error}"));
-    }
-    if let Some(record) = success {
-        return Ok(skip(plan, &record));
+    let reading = async {
+        let success = once::find_success(client, plan, time_left(deadline)).await?;
+        // The work matters more than its alert, and the next call tries again.
+        if let Some(max_age) = wanted.max_age
+            && let Err(error) = store_max_age(client, &plan.name, max_age).await
+        {
+            notice::print(format_args!("warning: --max-age was not stored: {error}"));
+        }
+        Ok::<_, Error>(success)
+    };
+    let mut reading = pin!(reading);
+    let read = match timeout(SESSIONLESS_TIME, &mut reading).await {
+        Ok(read) => read,
+        Err(_) => {
+            // This opens the session, whose state reports and limits the outage.
+            client.is_connected();
+            reading.await
+        }
+    };
+    if let Some(success) = read? {
+        return Ok(skip(plan, success.ended_ms));
     }
     let mut patience = Patience::new(client, plan, time_left(deadline), options.has_chosen_wait());
     let mut unused = Vec::new();
@@ -143,7 +156,7 @@ pub(super) async fn admit(
         *token = None;
         match turn {
             Turn::Started(start) => return Ok(Admission::Run(held, Some(start))),
-            Turn::Succeeded(record) => return Ok(skip(plan, &record)),
+            Turn::Succeeded(success) => return Ok(skip(plan, success.ended_ms)),
             Turn::Lost if !time_left(deadline).is_zero() => unused.push(held.token()),
             Turn::Lost => return Err(once::lost_after_wait()),
         }
@@ -159,9 +172,9 @@ async fn store_max_age(client: &Client, name: &str, max_age: Duration) -> Result
     }
 }
 
-fn skip(plan: &Plan, success: &Record) -> Admission {
+fn skip(plan: &Plan, ended_ms: i64) -> Admission {
     if io::stderr().is_terminal() {
-        let time = success.ended_ms.and_then(time_text);
+        let time = Some(ended_ms).filter(|it| *it > 0).and_then(time_text);
         let when = time.map_or("earlier".to_owned(), |time| format!("at {time}"));
         notice::print(format_args!(
             "{plan} succeeded {when}, so it is skipped; `{}` lets it run again",
@@ -245,7 +258,7 @@ async fn record(
         notice::print("the job has ended, but its result is not recorded yet; still trying");
         std::future::pending().await
     };
-    let recorded = started.finish(failure, call.wait.unwrap_or(Duration::MAX), None);
+    let recorded = started.finish(failure, call.wait.unwrap_or(Duration::MAX), Keeping::default());
     tokio::select! {
         biased;
         recorded = recorded => recorded.map_err(|error| error.to_string()),

@@ -7,8 +7,13 @@ use holdfast_messages::reason::{own_status, reason_of, with_reason};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{AuthRejection, Rejection};
 
-pub fn misread_json(text: String) -> Status {
+pub fn bad_request(text: String) -> Status {
     own_status(Code::InvalidArgument, Reason::BadRequest, text)
+}
+
+pub fn needs_prefix(prefix: &str) -> Status {
+    let text = format!("permission denied: the user needs readwrite on the prefix {prefix:?}");
+    own_status(Code::PermissionDenied, Reason::PermissionDenied, text)
 }
 
 pub fn refused_password(cause: &str) -> Status {

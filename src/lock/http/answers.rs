@@ -9,8 +9,10 @@ use tokio::time::Instant;
 use super::handle::Handle;
 use super::problem::Problem;
 use crate::locks::NotGranted;
-use crate::polled::{Grant, Start, Verdict};
+use crate::once::Verdict;
+use crate::polled::{Grant, Run};
 use crate::services::convert::ResponseBuilder;
+use holdfast_common::once::Record;
 use holdfast_node::Node;
 use holdfast_state_machine::ReleaseRequest;
 
@@ -32,8 +34,12 @@ pub fn granted(handle: &Handle, grant: &Grant, arrived_at: Instant) -> Value {
     })
 }
 
-pub fn started(secret: u128, grant: &Grant, start: Start, arrived_at: Instant) -> Value {
-    let Start { run, crashed } = start;
+pub fn started(
+    secret: u128,
+    grant: &Grant,
+    (run, crashed): (Run, Option<Record>),
+    arrived_at: Instant,
+) -> Value {
     let attempt = run.attempt;
     let mut body =
         granted(&Handle { secret, token: grant.token, run: Some(run) }, grant, arrived_at);
@@ -57,7 +63,7 @@ pub fn busy(node: &Node, queue: &NotGranted) -> Problem {
 
 pub fn settled(verdict: Verdict) -> Problem {
     match verdict {
-        Verdict::Done { attempt } => {
+        Verdict::Done(Record { attempt, .. }) => {
             let text = format!("the work has succeeded in attempt {attempt}");
             Problem::new(StatusCode::CONFLICT, "done", text).with("attempt", attempt)
         }

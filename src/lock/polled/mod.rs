@@ -24,15 +24,16 @@ use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-pub use self::once::{Recorded, Run, Start, Verdict};
+pub use self::once::Run;
 use self::opening::Opened;
 pub use self::renewal::{Pacing, Renewed, renew};
 use super::locks::NotGranted;
+use super::once::Verdict;
 use super::session::loss::loss_from_release;
 use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
 use holdfast_base::types::LeaseId;
-use holdfast_common::once::Plan;
+use holdfast_common::once::{Plan, Record};
 use holdfast_node::{Caller, Credentials, Node};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
@@ -80,7 +81,6 @@ pub struct Polled {
     node: Arc<Node>,
     caller: Caller,
     login_token: Option<String>,
-    secret: u128,
     lease: LeaseId,
     id: u64,
 }
@@ -116,8 +116,8 @@ pub struct Grant {
 
 pub enum Acquired {
     Granted(Grant),
-    /// The grant of a call with [`Wish::once`], whose caller must work.
-    Started(Grant, Box<Start>),
+    /// The grant of a call with [`Wish::once`], whose caller must work, and the attempt before if that has crashed.
+    Started(Grant, Box<(Run, Option<Record>)>),
     /// Such a caller must not work.
     Settled(Verdict),
     /// An operator has removed the place, for this reason.
@@ -150,7 +150,7 @@ impl Answer {
 impl Polled {
     pub fn new(node: Arc<Node>, login: Login, secret: u128) -> Polled {
         let (lease, id) = ids(secret);
-        Polled { node, caller: login.caller, login_token: login.token, secret, lease, id }
+        Polled { node, caller: login.caller, login_token: login.token, lease, id }
     }
 
     /// Whether an earlier attempt has opened the session, in the state of this member.
@@ -342,15 +342,10 @@ impl Polled {
     pub async fn cancel(&self, unused: Option<&Plan>) -> Result<(), Failure> {
         self.node.reader.read_barrier().await?;
         let Some(epoch) = self.node.session_epoch(self.lease) else { return Ok(()) };
-        let unused = unused.zip(self.state().map(|state| state.token));
-        if let Some((plan, token)) = unused {
-            Box::pin(self.take_back(plan, token)).await?;
+        if let Some((plan, state)) = unused.zip(self.state()) {
+            Box::pin(self.take_back(plan, state.token)).await?;
         }
-        self.close_once(epoch).await?;
-        if let Some((plan, token)) = unused {
-            self.revoke_empty_lease(plan, token);
-        }
-        Ok(())
+        self.close_once(epoch).await.map(drop)
     }
 
     /// Returns whether the session had lasted until now.
@@ -387,11 +382,17 @@ impl Polled {
         self.node.logins.new_login(credentials.into(), self.lease)
     }
 
-    fn holds_here(&self, token: i64) -> Result<bool, Failure> {
+    /// Refuses another user than that of the session.
+    fn check_user(&self) -> Result<(), Failure> {
         let owner = self.node.logins.session_user(self.lease).filter(|user| !user.is_empty());
         if owner.zip(self.caller.user()).is_some_and(|(owner, user)| owner != user) {
             return Err(Rejection::from(AuthRejection::PermissionDenied).into());
         }
+        Ok(())
+    }
+
+    fn holds_here(&self, token: i64) -> Result<bool, Failure> {
+        self.check_user()?;
         // A restore keeps places until their leases end, but no session.
         let has_session = self.node.session_epoch(self.lease).is_some();
         Ok(has_session && self.granted().is_some_and(|(state, _)| state.token == token))
@@ -513,14 +514,10 @@ impl Hold {
 
     /// As [`Hold::release`], for a member that is up to date.
     async fn release_here(&self) -> Result<bool, Failure> {
-        let Hold { session, token, run } = self;
+        let Hold { session, token, .. } = self;
         // Before the token is checked, so that this cannot be the epoch of a later hold.
         let epoch = session.node.session_epoch(session.lease);
         let (Some(epoch), true) = (epoch, session.holds_here(*token)?) else { return Ok(false) };
-        let has_lasted = session.close_once(epoch).await?;
-        if let Some(run) = run.as_ref().filter(|_| has_lasted) {
-            session.revoke_empty_lease(&run.plan, *token);
-        }
-        Ok(has_lasted)
+        session.close_once(epoch).await
     }
 }

@@ -10,6 +10,7 @@ use futures::future::{OptionFuture, join_all, try_join_all};
 use tokio::time::Instant;
 
 use super::{Grant, Hold, is_polled_epoch};
+use crate::once::Turn;
 use holdfast_base::mutant;
 use holdfast_node::{Cadence, Node};
 use holdfast_raft::replica::Failure;
@@ -27,14 +28,6 @@ pub enum Pacing {
 
 /// The grant, `None` if the hold has ended, or why the caller may not renew it.
 pub type Renewed = Result<Option<Grant>, Failure>;
-
-/// What the renewal of one hold has found.
-struct Leases {
-    /// `None` if the lease of the hold has ended.
-    ttl_seconds: Option<i64>,
-    /// Whether the record of its run should have a lease, and has none.
-    is_record_lease_gone: bool,
-}
 
 /// Answers for each of `holds`, in their order. Call this after a read barrier.
 ///
@@ -63,13 +56,14 @@ pub async fn renew(node: &Node, holds: &[Hold], pacing: Pacing) -> Result<Vec<Re
             answers.push(check.map(|_| None));
             continue;
         }
-        let Leases { ttl_seconds, is_record_lease_gone } = leases.next().expect("it was renewed");
+        let ttl_seconds = leases.next().expect("it was renewed");
         let grant = ttl_seconds.and_then(|ttl| hold.session.grant(hold.token, ttl, renewed_at));
         if let Some(grant) = &grant {
             let is_asked =
                 pacing == Pacing::Routine && grant.asked.as_ref().is_some_and(|it| !it.delivered);
-            if is_asked || is_record_lease_gone || hold.session.login_token.is_some() {
-                upkeep.push(Box::pin(hold.keep_up(is_asked, is_record_lease_gone)));
+            let has_expired = hold.turn().is_some_and(|turn| turn.has_expired());
+            if is_asked || has_expired || hold.session.login_token.is_some() {
+                upkeep.push(Box::pin(hold.keep_up(is_asked)));
             }
         }
         answers.push(Ok(grant));
@@ -89,28 +83,31 @@ impl Hold {
         Ok(true)
     }
 
-    /// Queues the renewals at once, so that those of all holds join one batch.
+    fn turn(&self) -> Option<Turn<'_>> {
+        self.run.as_ref().map(|run| self.session.turn(&run.plan, self.token))
+    }
+
+    /// Queues the renewals at once, so that those of all holds join one batch. Returns the TTL, unless the lease has ended.
     fn queue_renewal(
         &self,
         tick: Option<Instant>,
-    ) -> impl Future<Output = Result<Leases, Failure>> + use<> {
-        let Hold { session, token, run } = self;
+    ) -> impl Future<Output = Result<Option<i64>, Failure>> + use<> {
+        let session = &self.session;
         let place = session.node.leases.lease_renew_by(session.lease, tick);
-        let mut record_lease =
-            run.as_ref().and_then(|run| session.lease_of_start(&run.plan, *token));
+        let mut record_lease = self.turn().and_then(|turn| turn.lease_of_start());
         if mutant::is("record-lease-unrenewed") {
             record_lease = None;
         }
         let record = record_lease.map(|lease| session.node.leases.lease_renew_by(lease, tick));
         async move {
             let ttl_seconds = place.await?;
-            let record = OptionFuture::from(record).await.transpose()?;
-            Ok(Leases { ttl_seconds, is_record_lease_gone: record == Some(None) })
+            OptionFuture::from(record).await.transpose()?;
+            Ok(ttl_seconds)
         }
     }
 
     /// Writes what a renewed hold still lacks. A failure must not cost the lock, so the next renewal tries again.
-    async fn keep_up(&self, is_asked: bool, is_record_lease_gone: bool) {
+    async fn keep_up(&self, is_asked: bool) {
         let Hold { session, token, run } = self;
         let epoch = session.node.session_epoch(session.lease).filter(|it| is_polled_epoch(*it));
         if let Some(epoch) = epoch
@@ -123,8 +120,9 @@ impl Hold {
         {
             tracing::debug!(%failure, "the receipt of a release request was not recorded");
         }
-        if let Some(run) = run.as_ref().filter(|_| is_record_lease_gone)
-            && let Err(failure) = Box::pin(session.restore_start(run, *token)).await
+        if let Some(run) = run
+            && let Err(failure) =
+                Box::pin(session.turn(&run.plan, *token).restore_start(run.attempt)).await
         {
             tracing::debug!(%failure, "the record of a running attempt was not written again");
         }

@@ -1,4 +1,5 @@
-//! The Jobs service of `holdfast.v1`: pages of the jobs that run once, with the failing ones first.
+//! The Jobs service of `holdfast.v1`: pages of the jobs that run once, with the failing ones first. The calls of
+//! their holders are in [`super::attempts`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
+use super::attempts::AttemptCall;
 use super::convert::{MAX_LISTED_BYTES, ResponseBuilder, count};
 use super::locks::{check_auth_unchanged, checked_parts};
 use holdfast_base::types::KeyRange;
@@ -62,6 +64,29 @@ impl Jobs for JobsService {
         check_auth_unchanged(&self.node, &caller)?;
         let header = ResponseBuilder { node: &self.node }.header();
         Ok(Response::new(pb::ListJobsResponse { header, visited_keys, ..answer }))
+    }
+
+    async fn begin(
+        &self,
+        request: Request<pb::AttemptRequest>,
+    ) -> Result<Response<pb::BeginResponse>, Status> {
+        AttemptCall::new(&self.node, request).await?.begin().await.map(Response::new)
+    }
+
+    async fn renew(
+        &self,
+        request: Request<pb::AttemptRequest>,
+    ) -> Result<Response<pb::AttemptResponse>, Status> {
+        AttemptCall::new(&self.node, request).await?.renew().await?;
+        Ok(Response::new(pb::AttemptResponse {}))
+    }
+
+    async fn finish(
+        &self,
+        request: Request<pb::AttemptRequest>,
+    ) -> Result<Response<pb::AttemptResponse>, Status> {
+        AttemptCall::new(&self.node, request).await?.finish().await?;
+        Ok(Response::new(pb::AttemptResponse {}))
     }
 }
 

@@ -1,5 +1,6 @@
 //! The services of `holdfast.v1` for locks.
 
+mod attempts;
 pub mod convert;
 pub mod inspector;
 pub mod jobs;

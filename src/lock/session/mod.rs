@@ -365,6 +365,12 @@ impl<'a> SessionStream<'a> {
                 continue;
             }
             let (kind, count) = match self.orders.get(order) {
+                // The result of a job has released the request, or it was lost. Ids are not reused, so this needs no commit.
+                &Order::Leave { id } if !self.reports.contains(id) => {
+                    let gone = Rejection::from(SessionRejection::UnknownId);
+                    self.on_done(Done::Order(order, Err(gone.into())))?;
+                    continue;
+                }
                 Order::Leave { .. } => (0, 1),
                 Order::Enter(enter) => (1, enter.wants.len()),
                 Order::Relax(_) => {

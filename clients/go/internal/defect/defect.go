@@ -10,5 +10,4 @@ const (
 	IgnoreSilence      = "ignore-silence"
 	KeepRefusedToken   = "keep-refused-token"
 	IgnoreWatchdog     = "ignore-watchdog"
-	RepeatSuccess      = "repeat-success"
 )

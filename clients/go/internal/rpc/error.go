@@ -70,11 +70,10 @@ func (e *Error) Unwrap() error {
 // Compacted reports whether the cluster does not have the revision of a read.
 func (e *Error) Compacted() bool { return e.says("has been compacted", "is a future revision") }
 
-// LeaseEnded reports whether the lease of a write has expired or was revoked.
-func (e *Error) LeaseEnded() bool { return e.says("requested lease not found") }
-
 // Alarm reports whether the cluster refuses the call until an alarm is cleared.
-func (e *Error) Alarm() bool { return e.Code == DataLoss || e.says("database space exceeded") }
+func (e *Error) Alarm() bool {
+	return e.Code == DataLoss || e.Reason == "NO_SPACE" || e.says("database space exceeded")
+}
 
 // TooLarge reports whether a read has failed for the size of its response.
 func (e *Error) TooLarge() bool { return e.Code == ResourceExhausted && !e.Transient() }
@@ -146,10 +145,17 @@ func status(endpoint string, trailers http.Header) *Error {
 	return failure
 }
 
+// LacksBegin reports whether a member of the previous release has refused the first call of a Once.
+func (e *Error) LacksBegin() bool {
+	return e.Message == "unknown method Begin for service holdfast.v1.Jobs"
+}
+
 // fromProxy reports whether this refusal cannot be that of a member. A member serves all calls of this package, or names
-// a reason. Only one of the previous release lacks the service Keys.
+// a reason. One of the previous release lacks the service Keys and the calls of a Once. Only the first of those fails
+// there: a result must go on to another member.
 func (e *Error) fromProxy() bool {
-	return e.Cause != nil || e.Code == Unimplemented && e.Reason == "" && e.Message != "unknown service holdfast.v1.Keys"
+	isOld := e.Message == "unknown service holdfast.v1.Keys" || e.LacksBegin()
+	return e.Cause != nil || e.Code == Unimplemented && e.Reason == "" && !isOld
 }
 
 // notGRPC returns the error for the answer of a proxy.

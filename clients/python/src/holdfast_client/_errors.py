@@ -157,10 +157,6 @@ class Passing(Refused):
     """Internal: an alarm or overload, which loops outlast."""
 
 
-class LeaseEnded(Refused):
-    """Internal: the lease of a write has expired or was revoked."""
-
-
 class Compacted(Refused):
     """Internal: the cluster does not have this revision."""
 

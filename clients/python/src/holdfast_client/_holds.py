@@ -235,12 +235,21 @@ class Ticket(Pending):
         self.is_released, self.enclosing = True, list
         if self.error is None:
             self.end(Cause.RELEASED)
-        if not self.pins and not (self.aborts and self.was_cut_short()):
+        if self._may_leave():
             self.engine.withdraw(self)
             self._is_withdrawn = True
             self.changes.notify()
             if self._logs_all and self.token:
                 self._emit(logging.DEBUG, "released")
+
+    def cede_release(self) -> bool:
+        """Ends the hold, unless work still runs under it. Returns whether a member may free it."""
+        if not self.pins:
+            self.end(Cause.RELEASED)
+        return self.error is not None and self._may_leave()
+
+    def _may_leave(self) -> bool:
+        return not self.pins and not (self.aborts and self.was_cut_short())
 
     def given_up(self) -> list[pb.LostHold]:
         # A loss can come between the last check of the work and the note that it has returned.
@@ -311,9 +320,6 @@ class KeyJobs:
 
 class Guard(KeyJobs):
     """What the guards of threads and of asyncio have in common."""
-
-    #: The ends of the hold after which it still sends calls.
-    _calls_outlast: tuple[Cause, ...] = _ORDERLY
 
     def __init__(self, ticket: Ticket, client: object) -> None:
         self._ticket = ticket
@@ -421,7 +427,7 @@ class Guard(KeyJobs):
             cause = Cause.SESSION_ENDED
         elif ticket.has_ended() and isinstance(ticket.error, errors.LockLost):
             cause = ticket.error.cause
-        if cause and cause not in self._calls_outlast:
+        if cause and cause not in _ORDERLY:
             raise errors.StaleToken(str(machine.loss(ticket.spec.wants, cause)), cause)
         return tuple(
             (

@@ -8,7 +8,6 @@ from ._struct import Struct
 
 TXN, PUT = "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/Put"
 LEASE_GRANT, LEASE_REVOKE = "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseRevoke"
-LEASE_KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
 REPORT_LOSSES = "/holdfast.v1.Losses/Report"
 
 
@@ -358,7 +357,6 @@ class LeaseRequest(Struct):
 
 class LeaseResponse(Struct):
     id: Annotated[int, 2] = 0
-    ttl: Annotated[int, 3] = 0
 
 
 class WatchCreateRequest(Struct):

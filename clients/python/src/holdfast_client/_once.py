@@ -17,12 +17,12 @@ from typing import Any, Generic, Self, TypeVar
 
 from . import _blocks, _clock
 from . import _errors as errors
+from ._attempts import BEGIN, AttemptRequest, BeginResponse, Verdict, key_of
 from ._engine import Engine, Job
 from ._holds import Guard, Ticket, is_inside_job, spec, want
-from ._ledger import MOST_ATTEMPTS, Ledger, Terms, find_success, record_key
 from ._loop import Routine
 from ._recorder import CHECK_SECONDS, PAUSE_SECONDS, Recorder, Refusals
-from ._settings import seconds, to_text, whole
+from ._settings import refuse_address, seconds, to_name, whole
 from ._waiting import Changes
 from ._waits import Wait, await_grant
 
@@ -30,6 +30,7 @@ T = TypeVar("T")
 A = TypeVar("A", bound="BaseAttempt")
 
 DEFAULT_ATTEMPTS = 3
+_MOST_ATTEMPTS = 2**32 - 1
 #: The default wait allows this time for the work of each attempt, and two TTLs to notice a crash.
 _ASSUMED_WORK_SECONDS = 3600
 #: It also allows for an outage before the first attempt.
@@ -72,7 +73,7 @@ class BaseAttempt(Guard):
         self._detail = str(text)
 
 
-class _RecorderJob(Job[None]):
+class _RecorderJob(Job[T]):
     # Only its single calls count against the limit of the engine.
     is_endless = True
     outlasts_close = True
@@ -99,13 +100,15 @@ class Call(Generic[A]):
         self._guard = guard
         self._id = id
         self._enclosing = _blocks.own_holds()
-        limit = MOST_ATTEMPTS if attempts is None else attempts
-        self._terms = Terms(
-            key=record_key(name, id),
-            attempts=whole("attempts", limit, MOST_ATTEMPTS),
-            owner=engine.session.owner,
+        if not isinstance(id, str):
+            raise errors.InvalidArgument(f"id must be str, not {type(id).__name__}")
+        limit = _MOST_ATTEMPTS if attempts is None else attempts
+        # The member checks the name and the id.
+        self._terms = AttemptRequest(
+            name=to_name("name", name),
+            id=refuse_address("id", id.encode(errors="surrogatepass")),
+            attempts=whole("attempts", limit, _MOST_ATTEMPTS),
             retention_seconds=math.ceil(_optional_seconds("retention", retention)),
-            ttl_seconds=engine.ttl(),
         )
         self._request = spec(wait, want(name, value=_LOCK_VALUE))
         self._pause = _optional_seconds("retry_pause", retry_pause)
@@ -127,7 +130,7 @@ class Call(Generic[A]):
         self._starting: Job[Any] | None = None
         self._finishing: Job[None] | None = None
         #: The job that writes a start, until the work is entered or the lock is left.
-        self._unused: Job[None] | None = None
+        self._unused: Job[BeginResponse] | None = None
 
     def __enter__(self) -> Self:
         self._statement = _blocks.take_statement(self)
@@ -149,8 +152,9 @@ class Call(Generic[A]):
                 return
         _blocks.refuse_deadlock(user, self._engine, self._request)
         try:
-            if success := find_success(self._terms, (yield from self._read())):
-                self._number = success.attempt
+            found = yield from self._find_success()
+            if found and found.verdict == Verdict.DONE:
+                self._number = found.attempt
             else:
                 yield from self._take_turn()
             self._failure = None
@@ -168,17 +172,11 @@ class Call(Generic[A]):
 
     def take_back(self) -> Wait:
         """After any exception, begins to take back a start whose work was not entered."""
-        settling, self._unused = self._unused, None
-        if settling is None or settling.error:
+        starting, self._unused = self._unused, None
+        if starting is None or starting.error:
             return Wait(Changes(), lambda: True)
-
-        async def undo() -> None:
-            try:
-                await self._recorder.take_back(settling)
-            finally:
-                self._stop_starting()
-
-        return self._conclude(undo)
+        self._stop_starting()
+        return self._conclude(self._recorder.take_back)
 
     def finish(self, error: BaseException | None, *, was_cancelled: bool = False) -> Wait:
         """Begins to record the end of the work. Raises `error` if the work was not entered."""
@@ -199,9 +197,10 @@ class Call(Generic[A]):
                 return Wait(ticket.changes, ticket.has_ended)
             has_attempt = self._number < self._terms.attempts
             self._will_pause = self._pause > 0 and has_attempt and not self.was_stopped
+        release = not self._will_pause and ticket.cede_release()
 
         async def record() -> None:
-            await self._recorder.finish(failure, self._wait)
+            await self._recorder.finish(failure, self._wait, release=release)
             self._is_recorded = True
 
         return self._conclude(record)
@@ -234,7 +233,7 @@ class Call(Generic[A]):
             raise self._failure
         if self._finishing and not self._is_recorded:
             raise errors.Unrecorded(
-                f"the work has succeeded, but {to_text(self._terms.key)!r} may not show that, "
+                f"the work has succeeded, but {key_of(self._terms)!r} may not show that, "
                 f"so another caller may repeat it: {self._finishing.error}"
             )
         return Done(self.must_work, self._number, value)
@@ -249,8 +248,8 @@ class Call(Generic[A]):
             yield Wait(Changes(), bool, CHECK_SECONDS)
         self._leave()
 
-    def _read(self) -> Generator[Wait, None, bytes | None]:
-        """Reads the record without the lock, through outages within the wait.
+    def _find_success(self) -> Generator[Wait, None, BeginResponse | None]:
+        """Looks for a success without the lock, through outages within the wait.
 
         Without an answer the caller queues, and meets the refusal or the outage again there.
         A wait of 0 allows the time of only one call, so it raises `Unavailable` here.
@@ -258,12 +257,14 @@ class Call(Generic[A]):
         engine = self._engine
         end = _clock.now() + max(self._wait_left() or math.inf, _LEAST_READ_SECONDS)
         while not self._is_refused() and (left := end - _clock.now()) > 0:
-            job = Job(engine, lambda: engine.keys.get(self._terms.key, tuple))
+            job = Job(engine, partial(engine.calls.unary, BEGIN, self._terms, BeginResponse))
             self._replace_starting(job)
             yield Wait(job.changes, job.is_settled, left)
             self._stop_starting()
             if job.is_done:
                 return job.result
+            if isinstance(job.error, errors.InvalidArgument | errors.Unsupported):
+                job.raise_error()
             if not isinstance(job.error, errors.Unavailable):
                 break
             if not self._wait:
@@ -279,7 +280,8 @@ class Call(Generic[A]):
                 yield from self._start()
                 return
             except errors.Passing as refusal:
-                refusals = refusals or Refusals(engine.events, self._terms.key, self._patient_until)
+                key = key_of(self._terms)
+                refusals = refusals or Refusals(engine.events, key, self._patient_until)
                 pause = refusals.tolerate(refusal)
                 failure: errors.HoldfastError = refusal
             except errors.Dismissed:
@@ -315,20 +317,18 @@ class Call(Generic[A]):
 
     def _start(self) -> Iterator[Wait]:
         ticket = self.attempt._ticket
-        # The call may have begun before the cluster granted a TTL.
-        self._terms = replace(self._terms, ttl_seconds=self._engine.ttl())
-        ledger = Ledger(self._terms, ticket.token, self._earlier_tokens)
+        self._recorder = Recorder(self.attempt, self._terms)
+        begin = partial(self._recorder.begin, self._earlier_tokens, self._patient_until)
         self._earlier_tokens += (ticket.token,)
-        self._recorder = Recorder(self.attempt, ledger)
-        job = self._unused = self._run(partial(self._recorder.settle, self._patient_until))
+        job = self._unused = self._run(begin)
         yield Wait(ticket.changes, lambda: job.is_settled() or ticket.has_ended())
-        if job.is_done and not ledger.has_started:
-            self._number = ledger.record.attempt
+        if job.is_done and job.result.verdict == Verdict.DONE:
+            self._number = job.result.attempt
             return
         job.raise_error()
         # After an outage, the start may be confirmed before a renewal is. The work would then be
         # stopped at once.
-        while not ticket.has_ended() and ticket.seconds_left() < self._terms.ttl_seconds / 4:
+        while not ticket.has_ended() and ticket.seconds_left() < self._engine.ttl() / 4:
             ticket.progress()
             yield Wait(ticket.changes, ticket.has_ended, PAUSE_SECONDS)
         # In this order, a drain either lets the work run or is seen here.
@@ -339,10 +339,10 @@ class Call(Generic[A]):
         ticket.check()
         ticket.progress()
         self.attempt.id = self._id
-        self.attempt.number = self._number = ledger.record.attempt
+        self.attempt.number = self._number = job.result.attempt
         self.must_work = True
 
-    def _run(self, routine: Callable[[], Routine[None]]) -> Job[None]:
+    def _run(self, routine: Callable[[], Routine[T]]) -> Job[T]:
         job = _RecorderJob(self._engine, routine, self.attempt._ticket.changes)
         self._replace_starting(job)
         return job

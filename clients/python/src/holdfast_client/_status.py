@@ -46,7 +46,6 @@ _BY_TEXT: dict[str, type[HoldfastError]] = {
     "no leader": errors.NoLeader,
     "not supported for learner": errors.NotApplied,
     "too many requests": errors.Overloaded,
-    "requested lease not found": errors.LeaseEnded,
     "has been compacted": errors.Compacted,
     "is a future revision": errors.Compacted,
     "database space exceeded": errors.Passing,
@@ -86,6 +85,12 @@ def error(metadata: Mapping[str, str], has_member: bool = False) -> HoldfastErro
         # A member of the previous release lacks this service.
         if "holdfast-reason" in metadata or text == "unknown service holdfast.v1.Keys":
             return errors.Unsupported(text)
+        # It lacks the other calls of `once` too, but a result must go on to another member.
+        if text == "unknown method Begin for service holdfast.v1.Jobs":
+            cure = "upgrade all members to 0.9.0"
+            return errors.Unsupported(
+                f"a member is too old to run jobs once for this client: {cure}"
+            )
         if has_member:
             return errors.Unavailable(f"a proxy has no route to a member: {text}")
         return errors.Unsupported(f"the endpoint is not a member of Holdfast: {text}")

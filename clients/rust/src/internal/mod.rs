@@ -62,5 +62,5 @@ pub fn with_grace(
 pub mod once {
     pub use crate::once::patience::Patience;
     pub use crate::once::start::{Start, Turn, begin, lost_after_wait};
-    pub use crate::once::turn::{Started, find_success, pause, unix_ms};
+    pub use crate::once::turn::{Keeping, Started, find_success, pause, unix_ms};
 }

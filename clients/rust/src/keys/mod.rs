@@ -152,15 +152,6 @@ impl Grant {
         self.keys()?.transact(txn).await
     }
 
-    /// A fenced transaction on keys that the client does not publish.
-    pub(crate) async fn raw_txn(
-        &self,
-        effect: Effect,
-        request: TxnRequest,
-    ) -> Result<TxnResponse, Error> {
-        self.keys()?.call(TXN, effect, request).await
-    }
-
     fn keys(&self) -> Result<Keys<'_>, Error> {
         self.check()?;
         Ok(Keys { session: &self.view.session, holder: Some(self) })

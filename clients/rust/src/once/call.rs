@@ -9,7 +9,7 @@ use holdfast_common::once::{LOCK_VALUE, Plan};
 
 use super::patience::Patience;
 use super::start::{self, Start, Turn};
-use super::turn::{self, Started};
+use super::turn::{self, Keeping, Started};
 use super::{Attempt, Done, Once};
 use crate::client::Client;
 use crate::error::{Cause, Error};
@@ -68,9 +68,10 @@ impl Call {
     }
 
     async fn take_turn(&self) -> Result<Admission, Error> {
-        if let Some(record) = turn::find_success(&self.client, &self.plan, self.wait_left()).await?
+        if let Some(success) =
+            turn::find_success(&self.client, &self.plan, self.wait_left()).await?
         {
-            return Ok(Admission::Skip { attempt: record.attempt });
+            return Ok(Admission::Skip { attempt: success.attempt });
         }
         let Call { client, plan, .. } = self;
         let left = self.deadline.saturating_sub(client.now());
@@ -84,7 +85,9 @@ impl Call {
         loop {
             let held = patience.outlast_alarms(client, plan, acquire).await?;
             match start::begin(&held, plan, &unused, &patience).await? {
-                Turn::Succeeded(record) => return Ok(Admission::Skip { attempt: record.attempt }),
+                Turn::Succeeded(success) => {
+                    return Ok(Admission::Skip { attempt: success.attempt });
+                }
                 Turn::Started(start) => {
                     let (id, number) = (plan.id.clone(), start.attempt());
                     let attempt = Attempt { held, id, number, detail: Arc::default() };
@@ -99,7 +102,7 @@ impl Call {
     /// Runs the `work` of `start` as `attempt`, and records its result.
     pub async fn run<T, E: Display>(
         &self,
-        attempt: Attempt,
+        attempt: &Attempt,
         start: Start,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<Result<Done<T>, E>, Error> {
@@ -113,12 +116,15 @@ impl Call {
         // Work that returns after the end of its hold may have given up half way, so its result does not count.
         let result = held.supervise(work).await?;
         // An error's text can have a password, so only the caller gets that.
-        let failure = result.is_err().then(|| running.attempt.detail_or(type_name::<E>()));
+        let failure = result.is_err().then(|| attempt.detail_or(type_name::<E>()));
         let text = result.as_ref().err().map(E::to_string);
         let started = running.started.take().expect("the work has begun");
+        let pauses = failure.is_some() && self.plan.pause_after(number).is_some();
+        let releases = !pauses && attempt.held.cede_release();
         // If this future is dropped with the last client, closing the session would cut the offer short.
-        let guards = Box::new((running.attempt.held(), self.client.clone()));
-        match (started.finish(failure, self.wait, Some(guards)).await, text) {
+        let keeping =
+            Keeping { releases, _guards: Some(Box::new((attempt.held(), self.client.clone()))) };
+        match (started.finish(failure, self.wait, keeping).await, text) {
             (Ok(()), _) => Ok(result.map(|output| Done { attempt: number, output: Some(output) })),
             (Err(error), None) => Err(error),
             (Err(error), Some(text)) => {
@@ -144,13 +150,13 @@ impl Call {
 }
 
 /// An attempt without a result. Dropping it records a failure, if its work has begun and the lock is not lost.
-struct Running {
+struct Running<'a> {
     started: Option<Started>,
-    attempt: Attempt,
+    attempt: &'a Attempt,
     wait: Duration,
 }
 
-impl Drop for Running {
+impl Drop for Running<'_> {
     fn drop(&mut self) {
         let Some(started) = self.started.take() else { return };
         let failure = match self.attempt.check().map_err(|loss| loss.cause) {
@@ -159,10 +165,7 @@ impl Drop for Running {
             Err(_) => return,
         };
         // No caller is left to wait for this, so its error is logged.
-        drop(started.finish(
-            Some(self.attempt.detail_or(failure)),
-            self.wait,
-            Some(Box::new(self.attempt.held())),
-        ));
+        let keeping = Keeping { releases: false, _guards: Some(Box::new(self.attempt.held())) };
+        drop(started.finish(Some(self.attempt.detail_or(failure)), self.wait, keeping));
     }
 }

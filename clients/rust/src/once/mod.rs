@@ -1,13 +1,13 @@
 //! Work that is done once for each id, by whichever caller holds the lock of its name.
 //!
 //! ```text
-//! read NAME.once/ID -> wait for NAME -> read again -> write "started" -> work -> write the result -> [pause] -> release
-//!    \-> it has succeeded                  \-> it has succeeded, or has no attempt left -------------------------^
+//! look for a success -> wait for NAME -> Begin -> work -> Finish, which releases unless a pause follows
+//!    \-> it has succeeded                  \-> it has succeeded, or has no attempt left: release
 //! ```
 //!
-//! [`holdfast_common::once`] has the format and the pure rules, and `store.rs` the reads and writes. `patience.rs`,
-//! `start.rs` and `turn.rs` have the steps, which `holdfast lock --once` shares. `call.rs` puts them around a future.
-//! `tests/clients/once.md` is the contract with the other libraries.
+//! A member keeps the record, and `store.rs` has the calls to it. `patience.rs`, `start.rs` and `turn.rs` have the steps,
+//! which `holdfast lock --once` shares. `call.rs` puts them around a future. `tests/clients/once.md` has the rules for
+//! all libraries.
 
 mod call;
 pub(crate) mod patience;
@@ -118,7 +118,7 @@ impl Once {
         match call.admit().await? {
             Admission::Skip { attempt } => Ok(Ok(Done { attempt, output: None })),
             Admission::Run(attempt, start) => {
-                call.run(attempt.clone(), start, async { work(attempt).await }).await
+                call.run(&attempt.clone(), start, async { work(attempt).await }).await
             }
         }
     }
@@ -148,7 +148,7 @@ impl Retrying {
                 Admission::Run(attempt, start) => (attempt, start),
             };
             let kept = attempt.clone();
-            let running = call.run(kept.clone(), start, async { work(attempt).await });
+            let running = call.run(&kept, start, async { work(attempt).await });
             let failure = match running.await? {
                 Ok(done) => return Ok(Ok(done)),
                 Err(failure) => failure,

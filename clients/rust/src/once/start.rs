@@ -3,18 +3,20 @@
 //! Invariants: work begins only after its start is confirmed, while the hold is valid. A caller that is stopped before
 //! then keeps its lock until the start is taken back, so the next holder does not count it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::once::{Decision, Plan, Record, State};
+use holdfast_common::once::Plan;
 use log::Level;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{sleep, timeout};
 
 use super::patience::Patience;
 use super::store::Store;
-use super::turn::{CHECK_INTERVAL, Started, idle_until, next_step, unix_ms};
+use super::turn::{CHECK_INTERVAL, Started, idle_until};
 use crate::error::{Cause, Error};
 use crate::held::{Grant, Held};
+use crate::pb::holdfast::BeginResponse;
+use crate::pb::holdfast::begin_response::Verdict;
 
 /// An outage delays a stopped caller by at most this, which is less than a close waits. Its start then stays.
 const MAX_TAKE_BACK: Duration = Duration::from_secs(4);
@@ -22,7 +24,7 @@ const MAX_TAKE_BACK: Duration = Duration::from_secs(4);
 /// What a holder has found.
 pub enum Turn {
     /// Another call has done the work.
-    Succeeded(Record),
+    Succeeded(BeginResponse),
     /// The caller must do the work now.
     Started(Start),
     /// The lock was lost first. The caller queues again if its wait allows.
@@ -31,18 +33,14 @@ pub enum Turn {
 
 /// An attempt whose start is recorded, and whose work has not begun. Dropping it takes the start back.
 pub struct Start {
-    record: Record,
-    /// Taken when the work begins.
-    unused: Option<Box<Unused>>,
+    attempt: u32,
+    store: Arc<Store>,
+    /// Keeps the lock while the start may have to be taken back.
+    unused: Option<Held>,
 }
 
-struct Unused {
-    held: Held,
-    store: Store,
-}
-
-/// Reads the record under the lock of `held`, and records a start if `plan` allows one. `unused` has the tokens with
-/// which this call has met [`Turn::Lost`]. Dropping the future ends the hold, and leaves no start.
+/// Records a start under the lock of `held`, if `plan` allows one. `unused` has the tokens with
+/// which this call has met [`Turn::Lost`]. Dropping the future leaves no start.
 ///
 /// # Errors
 ///
@@ -53,15 +51,29 @@ pub async fn begin(
     unused: &[i64],
     patience: &Patience,
 ) -> Result<Turn, Error> {
-    let store = Store::new(held, plan.clone(), patience.at_least_until());
-    let (caller, answer) = oneshot::channel();
-    let holder = Unused { held: held.clone(), store };
-    held.view.session.worker().spawn(holder.serve(unused.to_vec(), caller));
-    match answer.await.unwrap_or(Err(Error::Closed))? {
-        Turn::Started(_) if is_stopped(held) => Err(Error::Closed),
-        Turn::Started(_) if !held.valid() => Ok(Turn::Lost),
-        turn => Ok(turn),
-    }
+    let store = Arc::new(Store::new(held.grant(), plan.clone()));
+    let mut start = Start { attempt: 0, store: store.clone(), unused: Some(held.clone()) };
+    let (unused, until) = (unused.to_vec(), patience.at_least_until());
+    let mut deciding = held.view.session.spawn_on_worker(async move {
+        tokio::select! {
+            biased;
+            _ = store.grant.lost() => Err(Error::Stale),
+            () = idle_until(&store.grant, || !store.grant.valid()) => Err(Error::Stale),
+            decided = decide(&store, unused, until) => decided,
+        }
+    });
+    let turn = match deciding.join().await? {
+        Ok(success) if success.verdict() == Verdict::Done => Ok(Turn::Succeeded(success)),
+        _ if is_stopped(held) => return Err(Error::Closed),
+        Ok(BeginResponse { attempt, .. }) if held.valid() => {
+            start.attempt = attempt;
+            return Ok(Turn::Started(start));
+        }
+        Ok(_) | Err(Error::Stale | Error::Lost(_)) => Ok(Turn::Lost),
+        Err(error) => Err(error),
+    };
+    start.unused = None;
+    turn
 }
 
 /// The error of a caller that has no time left after [`Turn::Lost`].
@@ -72,124 +84,57 @@ pub fn lost_after_wait() -> Error {
 impl Start {
     /// Counts from 1.
     pub fn attempt(&self) -> u32 {
-        self.record.attempt
+        self.attempt
     }
 
     /// Makes the attempt count. Call this directly before the work.
     pub fn begin_work(mut self) -> Started {
-        let Unused { held, store } = *self.unused.take().expect("only this and the drop take it");
-        Started::new(held.grant(), store, self.record.clone())
+        self.unused = None;
+        Started::new(self.store.clone(), self.attempt)
     }
 }
 
 impl Drop for Start {
     fn drop(&mut self) {
-        let Some(unused) = self.unused.take() else { return };
         // After a loss, the same call takes over its start.
-        if unused.held.valid() || is_stopped(&unused.held) {
-            let runtime = unused.held.view.session.runtime.clone();
-            runtime.spawn(async move { unused.take_back(Instant::now() + MAX_TAKE_BACK).await });
-        }
+        let Some(held) = self.unused.take().filter(|it| it.valid() || is_stopped(it)) else {
+            return;
+        };
+        let store = self.store.clone();
+        held.view.session.runtime.clone().spawn(async move {
+            let taken = timeout(MAX_TAKE_BACK, store.take_back()).await;
+            if let Err(error) = taken.unwrap_or_else(|_| Err(store.trouble())) {
+                let text = format_args!(
+                    "an attempt at {} may count without its work: {error}",
+                    store.plan
+                );
+                held.view.session.events.emit(Level::Warn, "unrecorded", text);
+            }
+        });
     }
 }
 
-impl Unused {
-    /// Outlives its `caller`, because a write that is abandoned could arrive after the read of [`Store::take_back`].
-    async fn serve(mut self, tokens: Vec<i64>, mut caller: oneshot::Sender<Result<Turn, Error>>) {
-        let (grant, mut give_up_at) = (self.held.grant(), None);
-        let out_of_time = async {
-            tokio::select! {
-                biased;
-                _ = grant.lost() => {}
-                () = caller.closed() => grant.view.stop(),
-                () = idle_until(&grant, || !grant.valid()) => {}
-            }
-            if is_stopped(&grant) {
-                sleep_until(*give_up_at.insert(Instant::now() + MAX_TAKE_BACK)).await;
-            }
-        };
-        let decided = tokio::select! {
-            biased;
-            () = out_of_time => Err(Error::Stale),
-            decided = decide(&grant, &mut self.store, &tokens) => decided,
-        };
-        let turn = match decided {
-            Ok(record) if record.state == State::Succeeded => Ok(Turn::Succeeded(record)),
-            _ if is_stopped(&grant) => {
-                self.take_back(give_up_at.unwrap_or_else(|| Instant::now() + MAX_TAKE_BACK)).await;
-                Err(Error::Closed)
-            }
-            Ok(record) => Ok(Turn::Started(Start { record, unused: Some(Box::new(self)) })),
-            Err(Error::Stale | Error::Lost(_)) => Ok(Turn::Lost),
-            Err(error) => Err(error),
-        };
-        // If the caller is gone, this drops the start.
-        _ = caller.send(turn);
+/// Returns a success, or else this holder's start.
+async fn decide(store: &Store, unused: Vec<i64>, until: Duration) -> Result<BeginResponse, Error> {
+    let (grant, begun) = (&store.grant, store.begin(unused, until).await?);
+    match begun.verdict() {
+        Verdict::Work => {}
+        Verdict::Done => return Ok(begun),
+        Verdict::Exhausted | Verdict::Open => return Err(Error::Exhausted(begun.message)),
     }
-
-    async fn take_back(mut self, give_up_at: Instant) {
-        let taken = timeout_at(give_up_at, self.store.take_back()).await;
-        match taken.unwrap_or_else(|_| Err(self.store.trouble())) {
-            Ok(Some(empty_lease)) => {
-                _ = timeout_at(give_up_at, self.store.revoke(empty_lease)).await;
-            }
-            Ok(None) => {}
-            Err(error) => {
-                let plan = self.store.plan();
-                let text = format_args!("an attempt at {plan} may count without its work: {error}");
-                self.held.view.session.events.emit(Level::Warn, "unrecorded", text);
-            }
-        }
+    if !begun.message.is_empty() {
+        let events = &grant.view.session.events;
+        events.emit(Level::Warn, "crashed", format_args!("{}", begun.message));
+        // This process may end in the same way, before the logger has run.
+        events.flushed().await;
     }
-}
-
-/// Returns the success that the record has, or else the start that this holder has written.
-async fn decide(grant: &Grant, store: &mut Store, unused: &[i64]) -> Result<Record, Error> {
-    store.read().await?;
-    let record = loop {
-        let attempt = match next_step(store.plan(), store.value(), unused)? {
-            Decision::Skip(success) => return Ok(success),
-            Decision::Start { attempt } => attempt,
-        };
-        let last = store.value().and_then(|value| Record::parse(value).ok());
-        // A start that this call takes over from itself keeps its number.
-        if let Some(last) = last.filter(|it| it.state == State::Started && it.attempt < attempt) {
-            report_crash(grant, store.plan(), &last).await;
-        }
-        let record = Record {
-            state: State::Started,
-            attempt,
-            owner: grant.view.session.setup.settings.owner.clone(),
-            token: grant.token(),
-            started_ms: unix_ms(),
-            ended_ms: None,
-            detail: None,
-        };
-        if store.start(&record).await? {
-            break record;
-        }
-    };
     // After an outage, the write may be confirmed before a renewal is. The work would then be stopped at once.
     while !is_fresh(grant) {
         grant.check()?;
         sleep(CHECK_INTERVAL).await;
     }
     grant.progress();
-    Ok(record)
-}
-
-/// The process of a crashed attempt could not report it. This one may end in the same way, so it waits for the logger.
-async fn report_crash(grant: &Grant, plan: &Plan, Record { attempt, owner, .. }: &Record) {
-    let events = &grant.view.session.events;
-    let causes = "it has crashed, lost its lock, or ended its process during the work";
-    events.emit(
-        Level::Warn,
-        "crashed",
-        format_args!(
-            "{plan} is repeated, because attempt {attempt} by {owner:?} has recorded no result: {causes}"
-        ),
-    );
-    events.flushed().await;
+    Ok(begun)
 }
 
 /// Whether the caller has ended the hold. It then keeps its place until the last guard is dropped.

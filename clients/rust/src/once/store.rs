@@ -1,58 +1,42 @@
-//! Reads and writes one record, through outages.
+//! The calls with which a member keeps the record of one hold, through outages.
 //!
-//! Unlike other writes, these are repeated after an unknown outcome. Each is fenced and compares the record's revision,
-//! so a late duplicate changes nothing. The caller ends the repetition by dropping the future.
+//! Unlike other writes, these are repeated after an unknown outcome, because the member recognizes a repetition. The
+//! caller ends that by dropping the future.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
-use bytes::Bytes;
-use holdfast_common::once::{Plan, Record, SEPARATOR, State};
+use holdfast_common::once::Plan;
 use log::Level;
 use prost::Message;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::sleep;
 
 use super::patience::MAX_REFUSED;
 use crate::calls::{Backoff, Effect};
 use crate::error::Error;
 use crate::flight::locked;
 use crate::held::Grant;
-use crate::pb::etcd::compare::{CompareTarget, TargetUnion};
-use crate::pb::etcd::request_op::Request;
-use crate::pb::etcd::response_op::Response;
-use crate::pb::etcd::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
-    LeaseKeepAliveResponse, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
-use crate::pb::holdfast::Reason;
+use crate::pb::holdfast::attempt_request::Outcome;
+use crate::pb::holdfast::{AttemptRequest, BeginResponse};
 
-/// How long the removal of an empty lease may delay the caller.
-const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
-
-const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
-const RENEW: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
+pub(super) const BEGIN: &str = "/holdfast.v1.Jobs/Begin";
+const RENEW: &str = "/holdfast.v1.Jobs/Renew";
+const FINISH: &str = "/holdfast.v1.Jobs/Finish";
+/// More than a record keeps, and far less than a request may have.
+const MAX_DETAIL_BYTES: usize = 1 << 10;
 
 pub(super) struct Store {
-    fence: Grant,
-    plan: Plan,
-    /// As last read or written. Zero if the record is absent.
-    revision: i64,
-    value: Option<Bytes>,
-    /// For the record's present state, if it has a retention.
-    lease: Option<RecordLease>,
-    phase: Phase,
-    /// The latest start that may have been sent.
-    sent_start: Option<SentStart>,
+    pub grant: Grant,
+    pub plan: Plan,
     /// The latest error after which a call was repeated.
     trouble: Mutex<Option<Error>>,
 }
 
 /// Decides which failures end a call.
+#[derive(Clone, Copy)]
 enum Phase {
-    /// No further call begins after the end of `hold`. An alarm is outlasted at least `until` then.
+    /// No call begins after the end of the hold. An alarm is outlasted at least `until` then.
     Starting {
-        hold: Grant,
         until: Duration,
     },
     Started,
@@ -60,225 +44,97 @@ enum Phase {
     Ended,
 }
 
-struct SentStart {
-    value: Bytes,
-    replaced: Option<Bytes>,
-}
-
-#[derive(Clone, Copy)]
-struct RecordLease {
-    id: i64,
-    renewed_at: Instant,
+/// The request of a caller without the lock.
+pub(super) fn request_for(plan: &Plan) -> AttemptRequest {
+    AttemptRequest {
+        name: plan.name.clone().into(),
+        id: plan.id.clone().into(),
+        attempts: plan.attempts.unwrap_or(0),
+        retention_seconds: plan.retention.unwrap_or_default().as_secs_f64().ceil() as u32,
+        ..AttemptRequest::default()
+    }
 }
 
 impl Store {
-    /// Before its start, the holder of `grant` outlasts an alarm at least `until` this time of its clock.
-    pub fn new(grant: &Grant, plan: Plan, until: Duration) -> Store {
-        let (fence, phase) = (grant.unchecked(), Phase::Starting { hold: grant.clone(), until });
-        let (revision, value, lease, sent_start, trouble) = Default::default();
-        Store { fence, plan, revision, value, lease, phase, sent_start, trouble }
+    pub fn new(grant: Grant, plan: Plan) -> Store {
+        Store { grant, plan, trouble: Mutex::default() }
     }
 
-    pub fn plan(&self) -> &Plan {
-        &self.plan
+    /// Outlasts an alarm at least `until` this time of the client's clock.
+    pub async fn begin(&self, unused: Vec<i64>, until: Duration) -> Result<BeginResponse, Error> {
+        self.call(BEGIN, AttemptRequest { unused, ..self.request(0) }, Phase::Starting { until })
+            .await
     }
 
-    /// As last read or written.
-    pub fn value(&self) -> Option<&[u8]> {
-        self.value.as_deref()
+    /// Undoes the start, if that was or will be written.
+    pub async fn take_back(&self) -> Result<(), Error> {
+        let request = AttemptRequest { outcome: Outcome::Unused.into(), ..self.request(0) };
+        self.call(FINISH, request, Phase::Started).await
     }
 
-    /// As [`Store::replace`], for the start of an attempt.
-    pub async fn start(&mut self, record: &Record) -> Result<bool, Error> {
-        let (value, replaced) = (record.to_bytes().into(), self.value.clone());
-        self.sent_start = Some(SentStart { value, replaced });
-        let is_written = self.replace(record).await?;
-        if is_written {
-            self.phase = Phase::Started;
-        }
-        Ok(is_written)
-    }
-
-    /// Undoes the start, if that was written. Returns its lease, if that is empty now.
-    pub async fn take_back(&mut self) -> Result<Option<i64>, Error> {
-        let Some(SentStart { value, mut replaced }) = self.sent_start.take() else {
-            return Ok(None);
-        };
-        self.phase = Phase::Started;
-        let lease = self.lease.map(|lease| lease.id);
-        self.read().await?;
-        while self.value.as_ref() == Some(&value) {
-            let request = self.write_request(replaced.clone(), lease.unwrap_or(0));
-            let write = || self.fence.raw_txn(Effect::Writes, request.clone());
-            match self.repeat(write).await?.succeeded {
-                true => self.value = replaced.take(),
-                false => self.read().await?,
-            }
-        }
-        Ok(lease.filter(|_| self.value.is_none()))
-    }
-
-    /// Writes `record`, unless another client has changed the key. It then reads that, and returns false.
-    async fn replace(&mut self, record: &Record) -> Result<bool, Error> {
-        let value = Bytes::from(record.to_bytes());
-        let mut backoff = Backoff::default();
-        let answer = loop {
-            let lease = self.lease_for(record.state).await?;
-            let request = self.write_request(Some(value.clone()), lease);
-            match self.repeat(|| self.fence.raw_txn(Effect::Writes, request.clone())).await {
-                Err(error) if error.reason() == Reason::LeaseNotFound => self.lease = None,
-                answer => break answer?,
-            }
-            backoff.pause().await;
-        };
-        if answer.succeeded {
-            self.revision = answer.header.unwrap_or_default().revision;
-            self.value = Some(value);
-            return Ok(true);
-        }
-        // An earlier copy of this write may have arrived. No other holder has the token in its value.
-        self.read().await?;
-        Ok(self.value == Some(value))
-    }
-
-    /// Writes `record` with a new lease, whatever the key has. Returns the earlier lease, which is empty now.
-    pub async fn overwrite(&mut self, record: &Record) -> Result<Option<i64>, Error> {
-        let earlier = self.lease.take();
-        if record.state != State::Started {
-            self.phase = Phase::Ended;
-        }
-        let mut backoff = Backoff::default();
-        while !self.replace(record).await? {
-            backoff.pause().await;
-        }
-        Ok(earlier.map(|lease| lease.id))
-    }
-
-    /// Keeps the record `started` from expiring. Returns at once if it has no lease, and otherwise only with an error.
-    pub async fn keep(&mut self, started: &Record) -> Result<(), Error> {
-        while let Some(RecordLease { id, renewed_at }) = self.lease {
-            sleep_until(renewed_at + self.session_ttl()).await;
-            self.lease = Some(RecordLease { id, renewed_at: Instant::now() });
-            let renewed: LeaseKeepAliveResponse =
-                self.repeat(|| self.call_lease(RENEW, LeaseKeepAliveRequest { id })).await?;
-            if renewed.ttl <= 0 {
-                self.overwrite(started).await?;
-            }
+    /// Keeps the start from expiring. Returns at once without a retention, and otherwise only with an error.
+    pub async fn keep(&self, attempt: u32) -> Result<(), Error> {
+        while self.plan.retention.is_some() {
+            sleep(self.grant.view.session.ttl()).await;
+            () = self.call(RENEW, self.request(attempt), Phase::Started).await?;
         }
         Ok(())
     }
 
-    /// Removes an empty lease. If that fails, it expires by itself.
-    pub async fn revoke(&self, id: i64) {
-        _ = timeout(REVOKE_TIMEOUT, self.call_lease::<_, ()>(REVOKE, LeaseRevokeRequest { id }))
-            .await;
+    pub async fn finish(
+        &self,
+        attempt: u32,
+        failure: Option<String>,
+        release: bool,
+    ) -> Result<(), Error> {
+        let outcome = if failure.is_some() { Outcome::Failed } else { Outcome::Succeeded }.into();
+        let mut detail = failure.unwrap_or_default().into_bytes();
+        detail.truncate(MAX_DETAIL_BYTES);
+        let request =
+            AttemptRequest { outcome, detail: detail.into(), release, ..self.request(attempt) };
+        self.call(FINISH, request, Phase::Ended).await
     }
 
-    /// Why a write that was given up has not succeeded.
+    /// Why a call that was given up has not succeeded.
     pub fn trouble(&self) -> Error {
         let latest = locked(&self.trouble).clone();
-        latest.unwrap_or_else(|| self.fence.view.session.status.borrow().unavailable())
+        latest.unwrap_or_else(|| self.grant.view.session.status.borrow().unavailable())
     }
 
     pub fn warn(&self, event: &'static str, error: &Error) {
         let key = self.plan.key();
         let text = format_args!("the record {key:?} is not up to date: {error}");
-        self.fence.view.session.events.emit(Level::Warn, event, text);
+        self.grant.view.session.events.emit(Level::Warn, event, text);
     }
 
-    pub async fn read(&mut self) -> Result<(), Error> {
-        let range = RangeRequest { key: self.plan.key().into(), ..RangeRequest::default() };
-        let success = vec![RequestOp { request: Some(Request::RequestRange(range)) }];
-        let request = TxnRequest { success, ..TxnRequest::default() };
-        let mut answer = self.repeat(|| self.fence.raw_txn(Effect::Reads, request.clone())).await?;
-        let response = answer.responses.pop().and_then(|operation| operation.response);
-        let Some(Response::ResponseRange(mut found)) = response else {
-            return Err(Error::Unavailable("a member has answered a read without a result".into()));
-        };
-        let pair = found.kvs.pop();
-        self.revision = pair.as_ref().map_or(0, |pair| pair.mod_revision);
-        self.value = pair.map(|pair| pair.value);
-        Ok(())
+    fn request(&self, attempt: u32) -> AttemptRequest {
+        let (lease, token) = (self.grant.lease(), self.grant.token());
+        AttemptRequest { lease, token, attempt, ..request_for(&self.plan) }
     }
 
-    /// Without a `value`, the record is deleted.
-    fn write_request(&self, value: Option<Bytes>, lease: i64) -> TxnRequest {
-        let key = Bytes::from(self.plan.key());
-        let unchanged = Compare {
-            key: key.clone(),
-            target: CompareTarget::Mod.into(),
-            target_union: Some(TargetUnion::ModRevision(self.revision)),
-            ..Compare::default()
-        };
-        let write = match value {
-            Some(value) => {
-                Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
-            }
-            None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }),
-        };
-        let success = vec![RequestOp { request: Some(write) }];
-        TxnRequest { compare: vec![unchanged], success, ..TxnRequest::default() }
-    }
-
-    /// The id of the lease for a record in `state`, which is granted if necessary. Zero without a retention.
-    async fn lease_for(&mut self, state: State) -> Result<i64, Error> {
-        if let (Some(mut ttl), None) = (self.plan.retention, self.lease) {
-            if state == State::Started {
-                // One TTL lies between two renewals, and another between a crash and the next holder.
-                ttl += 2 * self.session_ttl();
-            }
-            let request = LeaseGrantRequest { ttl: ttl.as_secs_f64().ceil() as i64, id: 0 };
-            let renewed_at = Instant::now();
-            let granted: LeaseGrantResponse =
-                self.repeat(|| self.call_lease(GRANT, request)).await?;
-            self.lease = Some(RecordLease { id: granted.id, renewed_at });
-        }
-        Ok(self.lease.map_or(0, |lease| lease.id))
-    }
-
-    pub fn session_ttl(&self) -> Duration {
-        self.fence.view.session.ttl()
-    }
-
-    /// These calls may be repeated like reads. At worst that leaves an empty lease, which expires.
-    async fn call_lease<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Error>
-    where
-        Q: Message + Clone + 'static,
-        A: Message + Default + 'static,
-    {
-        let answer = self.fence.view.session.call(path, Effect::Reads, request, None).await?;
-        Ok(answer.into_inner())
-    }
-
-    /// Repeats `call` through any outage, and through an alarm for at least [`MAX_REFUSED`]. For a result, it is
-    /// repeated through every refusal but that of its fence.
-    async fn repeat<T, F>(&self, call: impl Fn() -> F) -> Result<T, Error>
-    where
-        F: Future<Output = Result<T, Error>>,
-    {
-        let mut backoff = Backoff::default();
-        let mut refused_at = None;
+    /// Repeats a call through any outage, and through an alarm for at least [`MAX_REFUSED`]. A result is repeated through
+    /// every refusal but that of its token.
+    async fn call<A: Message + Default + 'static>(
+        &self,
+        path: &'static str,
+        request: AttemptRequest,
+        phase: Phase,
+    ) -> Result<A, Error> {
+        let (session, mut backoff, mut refused_at) =
+            (&self.grant.view.session, Backoff::default(), None);
         loop {
-            if let Phase::Starting { hold, .. } = &self.phase {
-                hold.check()?;
-            }
-            let error = match call().await {
-                Ok(answer) => return Ok(answer),
+            let holder = matches!(phase, Phase::Starting { .. })
+                .then(|| (self.grant.clone(), Default::default()));
+            let error = match session.call(path, Effect::Writes, request.clone(), holder).await {
+                Ok(response) => return Ok(response.into_inner()),
                 Err(error @ (Error::Stale | Error::Lost(_) | Error::Closed)) => return Err(error),
-                Err(error) if error.reason() == Reason::LeaseNotFound => return Err(error),
-                Err(Error::Denied(text)) => {
-                    let prefix = format!("{}{SEPARATOR}", self.plan.name);
-                    Error::Denied(format!(
-                        "{text}: the user needs readwrite on the prefix {prefix:?}"
-                    ))
-                }
                 Err(error) => error,
             };
             if !error.may_pass() {
-                let now = (self.fence.view.session.setup.clock)();
+                let now = (session.setup.clock)();
                 let is_recent = refused_at.is_none_or(|at| now < at + MAX_REFUSED);
-                let is_outlasted = match self.phase {
-                    Phase::Starting { until, .. } => error.is_alarm() && (is_recent || now < until),
+                let is_outlasted = match phase {
+                    Phase::Starting { until } => error.is_alarm() && (is_recent || now < until),
                     Phase::Started => error.is_alarm() && is_recent,
                     Phase::Ended => true,
                 };

@@ -3,20 +3,22 @@
 //! Invariant: the result is written by a task that no caller can cancel, and which ignores the deadline for work,
 //! because the fence protects that write.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use holdfast_common::once::{Decision, Plan, Record, Refusal, State};
+use holdfast_common::once::Plan;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::patience::MAX_REFUSED;
-use super::store::Store;
-use crate::calls::Backoff;
+use super::store::{BEGIN, Store, request_for};
+use crate::calls::{Backoff, Effect};
 use crate::client::{Client, GUARD_TIMEOUT};
-use crate::defect::defect;
 use crate::error::{Cause, Error, Loss};
 use crate::held::Grant;
+use crate::pb::holdfast::begin_response::Verdict;
+use crate::pb::holdfast::{BeginResponse, Reason};
 
 /// How often the hold is checked while a call is under way. Timers would miss a suspension of the system.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -29,87 +31,77 @@ const LAST_OFFER_TIME: Duration = GUARD_TIMEOUT.saturating_sub(Duration::from_se
 
 /// An attempt whose work has begun. If this is dropped, the record stays as after a crash.
 pub struct Started {
-    plan: Plan,
-    record: Record,
+    store: Arc<Store>,
+    attempt: u32,
     result: oneshot::Sender<Offer>,
     recorder: JoinHandle<Result<(), Error>>,
 }
 
 /// A result on its way to the cluster.
 struct Offer {
-    record: Record,
+    failure: Option<String>,
     wait: Duration,
-    _guards: Option<Box<dyn Send>>,
+    keeping: Keeping,
 }
 
-/// Reads the record without the lock, through outages within `wait`, and returns it if it is a success. Otherwise the
+/// What becomes of the lock while a result is recorded.
+#[derive(Default)]
+pub struct Keeping {
+    /// These live until then.
+    pub(super) _guards: Option<Box<dyn Send>>,
+    /// The member releases the lock with the result.
+    pub(super) releases: bool,
+}
+
+/// Looks for a success without the lock or a session, through outages within `wait`. Without one, the
 /// caller queues, and meets any refusal or outage again there.
 ///
 /// # Errors
 ///
-/// [`Error::Closed`]. [`Error::Unavailable`] if `wait` is zero, which allows the time of one call.
+/// [`Error::Closed`], or a member that is too old. [`Error::Unavailable`] if `wait` is zero, which allows the time of one call.
 pub async fn find_success(
     client: &Client,
     plan: &Plan,
     wait: Duration,
-) -> Result<Option<Record>, Error> {
-    let (session, reader, key) = (client.session()?, client.unowned()?, plan.key());
+) -> Result<Option<BeginResponse>, Error> {
+    let (session, request) = (client.session()?, request_for(plan));
+    let reader = session.clone();
     let read = async move {
         let mut backoff = Backoff::default();
         loop {
-            match reader.get(&key).await {
+            match reader.call(BEGIN, Effect::Reads, request.clone(), None).await {
                 Err(error) if error.may_pass() && wait.is_zero() => return Err(error),
                 Err(error) if error.may_pass() => backoff.pause().await,
-                answer => return Ok(answer.unwrap_or_default()),
+                Err(error) if error.reason() == Reason::ClusterVersion => return Err(error),
+                response => return Ok(response.ok().map(tonic::Response::into_inner)),
             }
         }
     };
     let limit = if wait.is_zero() { Duration::MAX } else { wait.max(MIN_READ_TIME) };
     let mut task = session.spawn_on_worker(async move { timeout(limit, read).await });
-    let value = tokio::select! {
+    let response: Option<BeginResponse> = tokio::select! {
         biased;
         () = session.closing() => return Err(Error::Closed),
         read = task.join() => read?.unwrap_or(Ok(None))?,
     };
-    Ok(match next_step(plan, value.as_deref(), &[]) {
-        Ok(Decision::Skip(record)) => Some(record),
-        _ => None,
-    })
-}
-
-/// As [`Plan::decide`], with the library's errors.
-pub(super) fn next_step(
-    plan: &Plan,
-    value: Option<&[u8]>,
-    unused: &[i64],
-) -> Result<Decision, Error> {
-    let decision = plan.decide(value, unused).map_err(|refusal| match refusal {
-        Refusal::Unreadable(text) => Error::Invalid(text),
-        Refusal::Exhausted(text) => Error::Exhausted(text),
-    })?;
-    if defect("repeat-success")
-        && let Decision::Skip(record) = &decision
-    {
-        return Ok(Decision::Start { attempt: record.attempt + 1 });
-    }
-    Ok(decision)
+    Ok(response.filter(|it| it.verdict() == Verdict::Done))
 }
 
 impl Started {
-    pub(super) fn new(grant: Grant, store: Store, record: Record) -> Started {
-        let (plan, (result, receiver)) = (store.plan().clone(), oneshot::channel());
-        let worker = grant.view.session.worker();
-        let recorder = worker.spawn(record_result(grant, store, record.clone(), receiver));
-        Started { plan, record, result, recorder }
+    pub(super) fn new(store: Arc<Store>, attempt: u32) -> Started {
+        let (result, receiver) = oneshot::channel();
+        let worker = store.grant.view.session.worker();
+        let recorder = worker.spawn(record_result(store.clone(), attempt, receiver));
+        Started { store, attempt, result, recorder }
     }
 
     /// Counts from 1.
     pub fn attempt(&self) -> u32 {
-        self.record.attempt
+        self.attempt
     }
 
-    /// Records a success, or else the text of the `failure`. That begins at once, continues if the future is dropped,
-    /// and keeps `guards`. `wait` is the whole wait of the call, which counts again from now.
+    /// Records a success, or else the text of the `failure`. That begins at once, and continues if the future is
+    /// dropped. `wait` is the whole wait of the call, which counts again from now.
     ///
     /// # Errors
     ///
@@ -118,17 +110,15 @@ impl Started {
         self,
         failure: Option<String>,
         wait: Duration,
-        guards: Option<Box<dyn Send>>,
+        keeping: Keeping,
     ) -> impl Future<Output = Result<(), Error>> {
-        let Started { plan, record, result, recorder } = self;
-        let record = record.ended(failure, unix_ms());
-        let end = match (record.state, &record.detail) {
-            (State::Failed, Some(detail)) => format!("failed with {detail:?}"),
-            _ => "succeeded".to_owned(),
-        };
+        let Started { store, result, recorder, .. } = self;
+        let end =
+            failure.as_ref().map_or("succeeded".to_owned(), |it| format!("failed with {it:?}"));
         // If the task has ended with its client, waiting for it reports that.
-        _ = result.send(Offer { record, wait, _guards: guards });
+        _ = result.send(Offer { failure, wait, keeping });
         async move {
+            let plan = &store.plan;
             recorder.await.unwrap_or(Err(Error::Closed)).map_err(|cause| {
                 Error::Unrecorded(format!(
                     "{plan} has {end}, but that may not be recorded, so it can run again: {cause}; see `holdfast runs`"
@@ -151,33 +141,28 @@ pub async fn pause(grant: &Grant, length: Duration) -> bool {
 
 /// Keeps the record while the work runs, and then writes its result.
 async fn record_result(
-    grant: Grant,
-    mut store: Store,
-    started: Record,
+    store: Arc<Store>,
+    attempt: u32,
     mut result: oneshot::Receiver<Offer>,
 ) -> Result<(), Error> {
     let received = tokio::select! {
         biased;
         received = &mut result => received,
-        Err(error) = store.keep(&started) => {
+        Err(error) = store.keep(attempt) => {
             store.warn("unrecorded", &error);
             result.await
         }
     };
-    let Ok(offer) = received else { return Ok(()) };
+    let Ok(Offer { failure, wait, keeping }) = received else { return Ok(()) };
     // However short the wait is, a result outlasts what a start does: an outage of a TTL, and then an alarm.
-    let limit = offer.wait.max(store.session_ttl() + MAX_REFUSED);
+    let limit = wait.max(store.grant.view.session.ttl() + MAX_REFUSED);
     let written = tokio::select! {
         biased;
-        loss = offer_ended(&grant, limit) => Err(loss.map_or_else(|| store.trouble(), Error::from)),
-        written = store.overwrite(&offer.record) => written,
+        loss = offer_ended(&store.grant, limit) => Err(loss.map_or_else(|| store.trouble(), Error::from)),
+        written = store.finish(attempt, failure, keeping.releases) => written,
     };
     // The caller may be gone.
-    let empty_lease = written.inspect_err(|error| store.warn("unrecorded", error))?;
-    if let Some(id) = empty_lease {
-        store.revoke(id).await;
-    }
-    Ok(())
+    written.inspect_err(|error| store.warn("unrecorded", error))
 }
 
 /// Waits for `limit`, but not as long as [`Client::close`] does. Returns earlier with the loss of the place.
@@ -213,7 +198,7 @@ pub(super) async fn idle_until(grant: &Grant, mut is_over: impl FnMut() -> bool)
     }
 }
 
-/// The present on the clock of records. No rule depends on it.
+/// The present, in the unit of records.
 pub fn unix_ms() -> i64 {
     let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX)

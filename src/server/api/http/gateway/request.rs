@@ -124,7 +124,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
 async fn frame(method: &'static Method, document: Bytes) -> Result<Bytes, Status> {
     let is_small = document.len() <= MAX_INLINE_BYTES;
     let frame = move || {
-        super::misread::check(method, &document).map_err(status::misread_json)?;
+        super::misread::check(method, &document).map_err(status::bad_request)?;
         let mut frame = vec![0; PREFIX_BYTES];
         read(method.input, &document, &mut frame).map_err(status::malformed_json)?;
         let length = u32::try_from(frame.len() - PREFIX_BYTES).expect("the JSON is bounded");
