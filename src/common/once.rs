@@ -15,6 +15,8 @@ pub const SEPARATOR: &str = ".once/";
 /// Allows for a crash and a passing failure, but keeps a broken job from running on every machine.
 pub const DEFAULT_ATTEMPTS: u32 = 3;
 
+/// No library can lock a longer name. A write of the record repeats it up to five times, and must fit in an entry of the log.
+const MAX_NAME_BYTES: usize = 1 << 20;
 /// Records stay in the members' memory, so they are small.
 const MAX_ID_BYTES: usize = 256;
 const MAX_DETAIL_BYTES: usize = 256;
@@ -94,8 +96,11 @@ impl fmt::Display for Plan {
     }
 }
 
-/// Refuses a name whose records could lie in its queue, or mix with the keys of another name.
+/// Refuses a name that is too long, or whose records could lie in its queue or mix with the keys of another name.
 pub fn check_name(name: &str) -> Result<(), String> {
+    if name.len() > MAX_NAME_BYTES {
+        return Err(format!("a name must have at most {MAX_NAME_BYTES} bytes, not {}", name.len()));
+    }
     if name.is_empty() || name.ends_with('/') || format!("{name}/").contains(SEPARATOR) {
         return Err(format!(
             "the name {name:?} must not be empty, contain \".once/\", or end with \".once\" or \"/\""
@@ -285,6 +290,12 @@ mod tests {
         for name in ["", "a/", "a.once", "a.once/b"] {
             assert!(plan(name, "1").check().is_err(), "{name}");
         }
+    }
+
+    #[test]
+    fn a_name_that_could_overfill_an_entry_of_the_log_is_refused() {
+        assert_eq!(plan(&"a".repeat(1 << 20), "1").check(), Ok(()));
+        assert!(plan(&"a".repeat((1 << 20) + 1), "1").check().is_err());
     }
 
     #[test]
