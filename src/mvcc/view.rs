@@ -117,6 +117,15 @@ impl View {
         self.read(|state| (state.get(key), state.revision()))
     }
 
+    /// The last pair of `key`, if the key is deleted and the index still has that pair.
+    pub fn deleted_pair(&self, key: &[u8]) -> Option<Record> {
+        self.read(|state| {
+            let newest = self.history.index.newest(key, Revision::last_of(state.revision()));
+            let tombstone = newest.filter(Record::is_tombstone);
+            (tombstone.and_then(|it| self.history.previous_pair(&it)), state.revision())
+        })
+    }
+
     /// As [`Snapshot::any_of_first`].
     pub fn any_of_first(
         &self,

@@ -533,6 +533,15 @@ def test_a_record_lasts_through_the_work_and_then_for_its_retention(single: Clus
     assert record(single, "job.once/2")["state"] == "started"
 
 
+def test_a_renewal_does_not_bring_back_a_cleared_failure(single: Cluster) -> None:
+    terms = {"name": "job", "once": "1", "ttl_seconds": 3600, "retention_seconds": 600}
+    handle = call(single, "acquire", **terms).expect(200)["handle"]
+    call(single, "release", handle=handle, result="failed", keep_lock=True).expect(200)
+    single.holdfast("runs", "job", "1", "--clear").check_returncode()
+    call(single, "renew", handle=handle).expect(200)
+    assert record(single, "job.once/1") == {}
+
+
 @pytest.mark.parametrize("terms", [{}, {"retention_seconds": 600}])
 def test_a_result_that_is_refused_keeps_its_lock(single: Cluster, terms: dict[str, int]) -> None:
     alarm = {"memberID": 1, "alarm": "NOSPACE"}

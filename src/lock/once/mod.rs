@@ -160,9 +160,12 @@ impl Turn<'_> {
         self.node.leases.lease_renew(lease).await.map(drop)
     }
 
-    /// Whether the record has disappeared with its lease.
+    /// Whether this turn's start has disappeared with its lease. Its result does not count, because a caller that pauses
+    /// still renews.
     pub fn has_expired(&self) -> bool {
-        self.plan.retention.is_some() && self.read().value.is_none()
+        let last =
+            self.plan.retention.and_then(|_| self.node.replica.view().deleted_pair(&self.key()));
+        last.is_some_and(|pair| Stored::new(&pair).start_of(self.token).is_some())
     }
 
     /// Writes the start of `attempt` again, if the record [has expired](Turn::has_expired).
