@@ -13,7 +13,7 @@ import (
 var (
 	// ErrBusy means that a try or a limited wait has not got the lock. See [BusyError].
 	ErrBusy = errors.New("holdfast: the lock is busy")
-	// ErrLost means that a lock, or a place in its queue, was lost. See [LostError].
+	// ErrLost means that a lock, or an entry in its queue, was lost. See [LostError].
 	ErrLost = errors.New("holdfast: the lock is lost")
 	// ErrAsked is the cause that ends the context of a leader which another client has asked to step down.
 	ErrAsked = errors.New("holdfast: asked to step down")
@@ -27,8 +27,8 @@ var (
 	ErrOutcomeUnknown = fmt.Errorf("%w: the write may or may not take effect", ErrUnavailable)
 	// ErrStillHeld means that [Client.Close] has waited in vain for work, which keeps its lock until it returns.
 	ErrStillHeld = errors.New("holdfast: a lock was not released")
-	// ErrUnauthenticated means that a login is missing or wrong.
-	ErrUnauthenticated = errors.New("holdfast: not logged in")
+	// ErrUnauthenticated means that the credentials are missing or wrong.
+	ErrUnauthenticated = errors.New("holdfast: not authenticated")
 	// ErrDenied means that the user lacks a permission. A lock needs read and write on the prefix NAME/.
 	ErrDenied = errors.New("holdfast: not permitted")
 	// ErrInvalid means that an argument or the Config is wrong.

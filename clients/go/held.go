@@ -18,10 +18,10 @@ import (
 type Held struct {
 	// Token is the fencing token. It is higher than that of every earlier holder of these names.
 	Token int64
-	// Slot and Floor are those of the first place.
+	// Slot and Floor are those of the first queue entry.
 	Slot  int
 	Floor int64
-	// Places has one place for each name, in the order of the request.
+	// Places has one queue entry for each name, in the order of the request.
 	Places []Place
 
 	lock   Lock
@@ -62,7 +62,7 @@ type Held struct {
 	downgradeErr error
 }
 
-// A Place is what a [Held] has of one name.
+// A Place is a [Held]'s queue entry for one name.
 type Place struct {
 	Name string
 	// Slot is below the limit of a semaphore, and distinct among its holders.
@@ -117,8 +117,8 @@ func (c heldContext) Err() error {
 	return c.Context.Err()
 }
 
-// Err returns nil while the lock is held, and afterwards a [*LostError], [ErrClosed] or [ErrReleased] for good.
-// It reads the clock, so it is right immediately after a pause or a suspension. It sends no request.
+// Err returns nil while the lock is held, and afterwards a [*LostError], [ErrClosed] or [ErrReleased] from then on.
+// It reads the clock, so it is accurate immediately after a pause or a suspension. It sends no request.
 func (h *Held) Err() error {
 	defer h.cancelNow()
 	s := h.lock.client.session
@@ -133,7 +133,7 @@ func (h *Held) Valid() bool {
 	return h.Err() == nil
 }
 
-// Release gives the lock up, without waiting for the cluster. It returns an error only if the lock was lost or the
+// Release frees the lock, without waiting for the cluster. It returns an error only if the lock was lost or the
 // client was closed before. Further calls return the same result.
 func (h *Held) Release() error {
 	s := h.lock.client.session

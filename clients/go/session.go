@@ -345,7 +345,7 @@ func (s *session) describeOutage() error {
 		errs = append(errs, fromCall(s.failures[endpoint]))
 	}
 	if errs == nil {
-		return fmt.Errorf("%w: %s has not answered", ErrUnavailable, cmp.Or(s.endpoint, s.cluster.Endpoint(0)))
+		return fmt.Errorf("%w: %s has not responded", ErrUnavailable, cmp.Or(s.endpoint, s.cluster.Endpoint(0)))
 	}
 	return errors.Join(errs...)
 }

@@ -157,7 +157,7 @@ impl Record {
     pub fn parse(value: &[u8]) -> Result<Record, String> {
         // serde would also accept the fields as an array.
         if !value.trim_ascii_start().starts_with(b"{") {
-            return Err("it is no JSON object".to_owned());
+            return Err("it is not a JSON object".to_owned());
         }
         match serde_json::from_slice(value) {
             Ok(Record { attempt: 0, .. }) => Err("its attempt is 0".to_owned()),

@@ -143,7 +143,7 @@ pub enum Rejection {
     #[error("token {token} does not hold the lock")]
     StaleFence { token: i64 },
     /// [`KvWrite::DeleteData`](super::KvWrite) would free a lock, or let a finished job run again.
-    #[error("the range has places or records of jobs")]
+    #[error("the range has queue entries or job records")]
     NotOnlyData,
     /// The alarm NOSPACE is raised, and the command would make the store larger.
     #[error("the store is full: it has reached its quota, or the memory of a member")]

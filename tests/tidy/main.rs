@@ -45,7 +45,7 @@ const LAYERS: [(&str, &[&[&str]]); 4] = [
     (
         "base",
         &[
-            &["golden", "mutant", "random", "sync", "thread_safe", "types"],
+            &["golden", "mutant", "random", "stream", "sync", "thread_safe", "types"],
             &["blocking", "clock", "encoding", "memory", "metrics", "vfs"],
             &["fuzz"],
         ],

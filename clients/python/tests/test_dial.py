@@ -34,7 +34,7 @@ def test_a_host_that_drops_packets_is_given_up(monkeypatch: pytest.MonkeyPatch) 
         while not task.is_done():
             assert time.monotonic() < deadline, "it has no limit"
             loop.turn(1)
-        with pytest.raises(NotApplied, match="no answer in time"):
+        with pytest.raises(NotApplied, match="no response in time"):
             task.result()
 
 

@@ -90,7 +90,7 @@ impl Tls {
         address: SocketAddr,
         loading: Arc<Loading>,
     ) -> io::Result<Box<dyn Io>> {
-        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time");
+        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no response in time");
         let stream = timeout(ACCEPT_TIME, TcpStream::connect(address)).await.map_err(late)??;
         stream.set_nodelay(true)?;
         if !is_secure(&url) {

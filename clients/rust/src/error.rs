@@ -41,13 +41,13 @@ pub enum Error {
     /// A setting or an argument is wrong.
     #[error("{0}")]
     Invalid(String),
-    /// The login is wrong or missing.
+    /// The credentials are missing or wrong.
     #[error("{0}")]
     Unauthenticated(String),
     /// The user lacks a permission.
     #[error("{0}")]
     Denied(String),
-    /// No member answered in time. For a write, see [`Error::is_outcome_unknown`].
+    /// No member responded in time. For a write, see [`Error::is_outcome_unknown`].
     #[error("the cluster is out of reach: {0}")]
     Unavailable(String),
     /// The client was closed.
@@ -92,7 +92,8 @@ impl Error {
         }
     }
 
-    /// Whether this is the error of a write that was sent and not answered. It may have taken effect, or may still.
+    /// Whether this is the error of a write that was sent, but got no response. It may have taken effect, or may
+    /// still.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, Error::Unavailable(text) if text.starts_with(IN_DOUBT))
     }
@@ -113,7 +114,7 @@ impl Error {
             Reason::StaleToken => Error::Stale,
             Reason::Unauthenticated if message.ends_with(NO_USER) => {
                 Error::Unauthenticated(format!(
-                    "the cluster requires a login ({NO_USER}): give a user, or set ETCDCTL_USER"
+                    "the cluster requires authentication ({NO_USER}): pass a user, or set ETCDCTL_USER"
                 ))
             }
             Reason::Unauthenticated => Error::Unauthenticated(message),
@@ -212,7 +213,7 @@ pub fn root_cause(mut error: &dyn std::error::Error) -> String {
 pub struct Busy {
     /// The first name that was not free. After a wait whose holder is unknown, the request's first name.
     pub name: Bytes,
-    /// The first holder. A wait reads it up to two seconds before its end, and has `None` if no answer came in time.
+    /// The first holder. A wait reads it up to two seconds before its end, and has `None` if no response came in time.
     pub holder: Option<pb::Place>,
     /// The length of the queue without this request, or 0 if the holder is unknown.
     pub position: i64,
@@ -249,7 +250,7 @@ pub struct Loss {
     pub cause: Cause,
     /// For people.
     pub reason: String,
-    /// The authenticated user who removed the place, or empty.
+    /// The authenticated user who removed the queue entry, or empty.
     pub user: String,
 }
 
@@ -263,7 +264,7 @@ pub enum Cause {
     SessionEnded,
     /// Another client took the lock by force.
     Forced,
-    /// Another client released the place, or deleted or overwrote its key.
+    /// Another client released the queue entry, or deleted or overwrote its key.
     Removed,
     /// The work reported no progress to the watchdog.
     Stalled,

@@ -22,7 +22,7 @@ use crate::work::{Enclosing, Origin, Role, as_work_of};
 
 /// Holds the locks of a request. It has all methods of [`Grant`].
 ///
-/// The locks are released, without waiting, when the last clone is dropped. That also holds after a loss, so give a
+/// The locks are released, without waiting, when the last clone is dropped. That also holds after a loss, so pass a
 /// clone to each task or thread that works under them: as far as it is up to this client, no successor starts before
 /// they have stopped.
 ///
@@ -220,7 +220,7 @@ impl Grant {
         self.lease
     }
 
-    /// Whether the locks are still held. This reads the clock, so it is right even just after a pause. Once false,
+    /// Whether the locks are still held. This reads the clock, so it is accurate even just after a pause. Once false,
     /// it stays so.
     ///
     /// The process can be paused again before its next step, and an operator can take a lock by force. Only the
@@ -284,8 +284,8 @@ impl Grant {
         left.await?.map_or(Ok(()), |loss| Err(loss.into()))
     }
 
-    /// Waits for the next request of another client to give the locks up. The holder decides. Each request is returned
-    /// once, and the latest 16 are kept.
+    /// Waits for the next request from another client to release the locks. The holder decides. Each request is
+    /// returned once, and the latest 16 are kept.
     pub async fn asked(&self) -> Asked {
         self.view.asked().await
     }
@@ -295,7 +295,7 @@ impl Grant {
         self.view.session.handle(Event::Progress(self.view.ticket));
     }
 
-    /// Turns all names into read locks, which keep their place and token. Finish all writes first.
+    /// Turns all names into read locks, which keep their position and token. Finish all writes first.
     ///
     /// # Errors
     ///
@@ -365,7 +365,7 @@ impl fmt::Debug for Ticket {
 }
 
 impl View {
-    /// Makes the guards invalid. The places stay until the last one is dropped.
+    /// Makes the guards invalid. The queue entries stay until the last one is dropped.
     pub fn stop(&self) {
         self.stop_for(Cause::Released);
     }

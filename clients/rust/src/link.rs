@@ -34,7 +34,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// Proxies allow as few as 100 calls on a connection, and hyper lets further ones wait. The rest is for short calls.
 const MAX_LASTING_STREAMS: usize = 80;
-pub(crate) const LOGIN_EXPIRED: &str = "the login has expired";
+pub(crate) const LOGIN_EXPIRED: &str = "the auth token has expired";
 const SPENT: &str = "the connection takes no more calls";
 const UNNAMED: &str = "the member does not name its cluster: let a proxy pass on the metadata holdfast-cluster, \
     and upgrade the members before their clients";
@@ -84,7 +84,7 @@ impl Connection {
                 stream.take().map(TokioIo::new).ok_or_else(|| io::Error::other(SPENT)),
             )
         });
-        // Without the box, Rust 1.90 cannot prove that the callers' futures are `Send`.
+        // Without the box, the compiler cannot prove that the callers' futures are `Send`.
         let channel = endpoint(&url).connect_with_connector(once).boxed().await;
         let channel = channel.map_err(|it| Status::unavailable(root_cause(&it)))?;
         let mut connection = Connection::new(channel, url, address, assumed.unwrap_or("?"));
@@ -240,7 +240,7 @@ impl Connection {
             None => self.excuse_proxy()(status),
         };
         let answer = body.message().await.map_err(processed)?;
-        let answer = answer.ok_or_else(|| Status::internal("the answer has no message"))?;
+        let answer = answer.ok_or_else(|| Status::internal("the response has no message"))?;
         let trailers = body.trailers().await.map_err(processed)?;
         metadata.as_mut().extend(trailers.unwrap_or_default().into_headers());
         Ok(Response::from_parts(metadata, answer, extensions))
@@ -281,7 +281,7 @@ pub(crate) fn has_no_route(status: &Status) -> bool {
 }
 
 pub(crate) fn from_proxy() -> Status {
-    Status::unavailable("a proxy has answered in place of a member: see the log of the proxy")
+    Status::unavailable("a proxy has responded instead of a member: see the log of the proxy")
 }
 
 /// Whether a member of another cluster has refused a call, and done nothing. Such a call is tried once more on its

@@ -249,7 +249,7 @@ async fn record(
     let two_signals = async {
         signals.next_ending().await;
         notice::print(
-            "the job has ended, and its result is being recorded; another signal gives that up",
+            "the job has ended, and its result is being recorded; send another signal to abort that",
         );
         signals.next_ending().await;
     };

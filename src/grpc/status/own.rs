@@ -107,7 +107,7 @@ impl From<LockRefusal> for Status {
                 bad(&format!("a request has 1 to {max} names, not {given}"))
             }
             LockRefusal::NotHeld => {
-                own_status(Code::NotFound, Reason::NotHeld, "nobody holds the lock")
+                own_status(Code::NotFound, Reason::NotHeld, "the lock has no holder")
             }
             LockRefusal::StaleToken => {
                 own_status(Code::FailedPrecondition, Reason::StaleToken, "stale token")
@@ -132,7 +132,7 @@ impl From<LockRefusal> for Status {
                 "the store is full, by its quota or by the memory of a member: alarm NOSPACE; `holdfast status` shows the limit, and `holdfast usage` shows what fills it",
             ),
             LockRefusal::DiskFull => full(
-                "the disk is nearly full on the leader or on a majority: make room on the members that `holdfast status` names",
+                "the disk is nearly full on the leader or on a majority: free up space on the members that `holdfast status` names",
             ),
             LockRefusal::Corrupt => own_status(
                 Code::DataLoss,

@@ -113,7 +113,7 @@ impl Hold {
         if let Some(epoch) = epoch
             && let Err(failure) = session.remember_login(epoch).await
         {
-            tracing::debug!(%failure, "a hold has not stored its new login");
+            tracing::debug!(%failure, "a hold has not stored its new auth token");
         }
         if let Some(state) = session.state().filter(|_| is_asked)
             && let Err(failure) = session.acknowledge(&state).await

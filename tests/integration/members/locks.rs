@@ -190,7 +190,7 @@ async fn refusals_have_suitable_codes() {
     );
     let ask = RequestReleaseRequest { name: "m".into(), ..Default::default() };
     let refused = locks.request_release(ask).await.unwrap_err();
-    assert_eq!(code_and_message(&refused), (Code::NotFound, "holdfast: nobody holds the lock"));
+    assert_eq!(code_and_message(&refused), (Code::NotFound, "holdfast: the lock has no holder"));
     let force = ForceReleaseRequest { name: "m".into(), token: 5, ..Default::default() };
     let refused = locks.force_release(force.clone()).await.unwrap_err();
     assert_eq!(

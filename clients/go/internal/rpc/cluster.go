@@ -17,7 +17,7 @@ import (
 )
 
 // ErrSilent is the cause with which a silent member is given up, also by the caller of Session.
-var ErrSilent = errors.New("no answer in time")
+var ErrSilent = errors.New("no response in time")
 
 // Options describe a cluster and its user.
 type Options struct {

@@ -218,7 +218,7 @@ async def _open(route: Route, endpoint: Endpoint) -> tuple[Connection, int]:
         connection.leave_loop()
         return connection, route.generation
 
-    late = errors.NotApplied("no answer in time")
+    late = errors.NotApplied("no response in time")
     return await route.loop.within(route.settings.patience, connect(), late)
 
 

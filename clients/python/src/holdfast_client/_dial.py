@@ -155,7 +155,7 @@ class Dialer:
             limit = _STAGGER_SECONDS if untried else _ACCEPT_SECONDS
             await self._loop.until(changes, ready.__len__, limit)
             if not ready and not untried:
-                raise TimeoutError("no answer in time")
+                raise TimeoutError("no response in time")
             while ready:
                 one, _ = ready.popitem()
                 if not (code := one.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):

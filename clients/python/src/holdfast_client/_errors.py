@@ -58,11 +58,11 @@ class Closed(HoldfastError):
 
 
 class Unavailable(HoldfastError):
-    """No member answered in time. A write has had no effect, unless this is `OutcomeUnknown`."""
+    """No member responded in time. A write has had no effect, unless this is `OutcomeUnknown`."""
 
 
 class OutcomeUnknown(Unavailable):
-    """A write was sent and not answered. It may have taken effect, or may still do so."""
+    """A write was sent, but got no response. It may have taken effect, or may still do so."""
 
 
 class StillHeld(HoldfastError):
@@ -70,7 +70,7 @@ class StillHeld(HoldfastError):
 
 
 class Unauthenticated(HoldfastError):
-    """The cluster requires a login, or has refused the user or the password."""
+    """The cluster requires credentials, or has rejected the user or the password."""
 
 
 class PermissionDenied(HoldfastError):

@@ -67,7 +67,7 @@ class Spec:
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.wants) <= _MOST_NAMES:
-            raise InvalidArgument(f"give 1 to {_MOST_NAMES} names, not {len(self.wants)}")
+            raise InvalidArgument(f"pass 1 to {_MOST_NAMES} names, not {len(self.wants)}")
         if len({want.name for want in self.wants}) < len(self.wants):
             raise InvalidArgument(f"the names must differ: {machine.describe(self.wants)}")
         if sum(len(want.name) + len(want.value) for want in self.wants) > _LARGEST_REQUEST_BYTES:
@@ -492,7 +492,7 @@ class Guard(KeyJobs):
     def _check_relaxed(self, receipt: Pending) -> None:
         if not receipt.is_done:
             receipt.raise_error()
-            raise errors.Unavailable("no answer in time: treat the hold as relaxed")
+            raise errors.Unavailable("no response in time: treat the hold as relaxed")
 
     def _has_ask_or_ended(self) -> bool:
         return self.asked is not None or not self.valid

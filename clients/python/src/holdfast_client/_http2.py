@@ -258,7 +258,7 @@ class Stream:
         self.send(_codec.encode(request), is_last=True)
         answer = await self.next(patience)
         if not await self._connection.loop.until(self.changes, lambda: self._has_ended, patience):
-            raise errors.Silent("no answer in time")
+            raise errors.Silent("no response in time")
         if self._error:
             raise self._error
         return _codec.decode(kind, answer)
@@ -272,7 +272,7 @@ class Stream:
         self._connection.flush_soon()
         loop = self._connection.loop
         if not await loop.until(self.changes, lambda: self.metadata or self._has_ended, patience):
-            raise errors.Silent("no answer in time")
+            raise errors.Silent("no response in time")
         if self._has_ended:
             raise self._error or errors.Unavailable("the stream has ended")
 
@@ -288,7 +288,7 @@ class Stream:
                 self._unacknowledged = 0
             self._has_news = False
             if not await connection.loop.until(self.changes, lambda: self._has_news, patience):
-                raise errors.Silent("no answer in time")
+                raise errors.Silent("no response in time")
         return self._messages.popleft()
 
     def end(self, error: HoldfastError | None) -> None:

@@ -118,7 +118,7 @@ class Lines:
 
     async def _run(self, line: Line) -> None:
         try:
-            late = errors.Silent("no answer in time")
+            late = errors.Silent("no response in time")
             ready = await self._loop.within(LONGEST_WAIT_SECONDS, self._prepare(line), late)
             await self._converse(line, *ready)
         except HoldfastError as error:

@@ -82,7 +82,7 @@ class Login:
                 own.result()
             if self.token is None and is_replaced():
                 # Otherwise its callers would replace the other login in turn.
-                raise errors.NotApplied("no answer in time")
+                raise errors.NotApplied("no response in time")
         finally:
             own.cancel()
             if not is_replaced():

@@ -293,7 +293,7 @@ class Machine:
         else:
             self._expecting_since = inf
         if self._need() is Need.OPEN and not self._is_wanted():
-            self._disconnect(errors.Silent("no answer in time"))
+            self._disconnect(errors.Silent("no response in time"))
             self.phase = Phase.IDLE
         if self._may_ping() and self._now >= self._ping_at():
             self._last_ping += 1
@@ -382,7 +382,7 @@ class Machine:
         if not self._lease:
             # An Open cannot race, so the next one gets twice the time of one that it replaces.
             self._note_wait()
-        self._disconnect(errors.Silent("no answer in time") if self._stream.is_overdue else None)
+        self._disconnect(errors.Silent("no response in time") if self._stream.is_overdue else None)
         if self._lease:
             self.phase = Phase.SEARCHING
             if self._search.join_race(self._now, attempt):

@@ -78,7 +78,7 @@ class Recorder:
         self._request = replace(request, lease=self._ticket.lease, token=self._ticket.token)
         self._key = key_of(request)
         #: The latest error after which a call was repeated.
-        self._trouble: HoldfastError = errors.Unavailable("no answer in time")
+        self._trouble: HoldfastError = errors.Unavailable("no response in time")
 
     async def begin(self, unused: tuple[int, ...], patient_until: float) -> BeginResponse:
         """Returns a start or a success. The holds with the `unused` tokens have done no work."""

@@ -109,7 +109,7 @@ class Route:
             await self.loop.until(census.ended, census.is_done)
             census.result()
             if self.home is None:
-                raise self._absent.get(endpoint) or errors.NotApplied("no answer in time")
+                raise self._absent.get(endpoint) or errors.NotApplied("no response in time")
         if error := self._absent.pop(endpoint, None):
             raise error
         return await self.dialer.addresses(endpoint)
@@ -225,7 +225,7 @@ class Route:
         etcd = [at for at, why in census.failures.items() if isinstance(why, errors.Unsupported)]
         self.home, self._absent = home, {}
         for endpoint, answers in census.answers.items():
-            why = census.failures.get(endpoint) or errors.NotApplied("no answer in time")
+            why = census.failures.get(endpoint) or errors.NotApplied("no response in time")
             if endpoint in etcd and (home or len(etcd) < len(census.answers)):
                 self._note_stray(endpoint, "etcd")
                 why = errors.NotApplied(str(why))
@@ -316,7 +316,7 @@ class _Census:
     def _start(self, endpoint: Endpoint, address: Address | None) -> None:
         async def run() -> None:
             try:
-                late = errors.NotApplied("no answer in time")
+                late = errors.NotApplied("no response in time")
                 await self._route.loop.within(self._patience, self._ask(endpoint, address), late)
             except HoldfastError as error:
                 self.failures[endpoint] = error

@@ -130,7 +130,7 @@ class Session:
                 self._report(action)
             case steps.Dial(attempt):
                 if slow := self._search.attempts[:-1]:
-                    self._note_miss(slow[-1].endpoint, "no answer in time")
+                    self._note_miss(slow[-1].endpoint, "no response in time")
                 self._lines.start(attempt)
             case steps.Begin(attempt, first):
                 self.endpoint = attempt.endpoint
@@ -140,7 +140,7 @@ class Session:
                 self._lines.adopt(attempt)
                 self._ready(lease)
             case steps.Overdue():
-                self._note_trouble(self.endpoint, "no answer in time")
+                self._note_trouble(self.endpoint, "no response in time")
             case steps.Disconnect(attempt, error) if error:
                 self._note_trouble(attempt.endpoint, str(error))
                 connection = self._lines.connection(attempt)

@@ -75,7 +75,7 @@ def error(metadata: Mapping[str, str], has_member: bool = False) -> HoldfastErro
     if (code := metadata.get("grpc-status")) is None:
         http = metadata.get(":status", "")
         refusal = None if has_member else _BY_HTTP.get(http)
-        return (refusal or errors.Unavailable)(f"the answer is not gRPC, but HTTP {http}")
+        return (refusal or errors.Unavailable)(f"the response is not gRPC, but HTTP {http}")
     if code == _Code.OK:
         return None
     text = unquote(metadata.get("grpc-message", "")) or f"gRPC status {code}"

@@ -190,7 +190,9 @@ impl Keys<'_> {
             Some(response_op::Response::ResponseRange(mut range)) => {
                 Ok(range.kvs.pop().map(|pair| pair.value.into()))
             }
-            _ => Err(Error::Unavailable("a member has answered a read without a result".into())),
+            _ => {
+                Err(Error::Unavailable("a member has responded to a read without a result".into()))
+            }
         }
     }
 

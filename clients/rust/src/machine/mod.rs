@@ -187,7 +187,7 @@ pub struct Status {
     pub lease: Option<Lease>,
     /// The endpoint at which the session is attached.
     pub endpoint: Option<String>,
-    /// The id and the incarnation of the client's cluster, once a member has answered.
+    /// The id and the incarnation of the client's cluster, once a member has responded.
     pub cluster: Option<String>,
     /// Since when the client has been trying to attach.
     pub detached_since: Option<Duration>,
@@ -204,7 +204,7 @@ impl Status {
     pub(crate) fn unavailable(&self) -> Error {
         let failures = self.failures.iter().map(|(at, failure)| format!("{at}: {failure}"));
         let text = failures.collect::<Vec<_>>().join("; ");
-        Error::Unavailable(if text.is_empty() { "no answer in time".to_owned() } else { text })
+        Error::Unavailable(if text.is_empty() { "no response in time".to_owned() } else { text })
     }
 }
 

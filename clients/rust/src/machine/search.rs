@@ -375,5 +375,5 @@ impl Machine {
 }
 
 fn silence() -> Error {
-    Error::Unavailable("no answer in time".to_owned())
+    Error::Unavailable("no response in time".to_owned())
 }

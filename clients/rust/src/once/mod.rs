@@ -90,7 +90,7 @@ impl Once {
     }
 
     /// Tries again after a failure: the call keeps the lock for `pause`, and then queues behind the other callers.
-    /// Give this option last.
+    /// Set this option last.
     pub fn retry_pause(mut self, pause: Duration) -> Retrying {
         self.plan.retry_pause = Some(pause);
         Retrying(self)

@@ -123,7 +123,7 @@ impl Route {
 }
 
 pub(crate) fn silent() -> Status {
-    Status::unavailable("no answer in time")
+    Status::unavailable("no response in time")
 }
 
 impl Session {

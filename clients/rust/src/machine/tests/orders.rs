@@ -107,7 +107,7 @@ fn a_wait_is_busy_when_attached_and_names_the_failures_otherwise() {
 fn an_unanswered_try_is_left_after_the_time_limit() {
     let mut scene = Scene::open(settings());
     scene.step(Event::Enter(1, waits(0)));
-    assert_eq!(scene.at(5.0).tick(), "leave 1, 1 unavailable (no answer in time), ping 1");
+    assert_eq!(scene.at(5.0).tick(), "leave 1, 1 unavailable (no response in time), ping 1");
 }
 
 #[test]

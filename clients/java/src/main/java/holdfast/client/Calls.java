@@ -115,7 +115,7 @@ final class Calls {
       }
       exchange.markLate();
       if (isWrite && !clock.await(exchange.ended, deadline, () -> {})) {
-        throw outcomeUnknown(exchange, "no answer in time");
+        throw outcomeUnknown(exchange, "no response in time");
       }
       return isWrite;
     } finally {

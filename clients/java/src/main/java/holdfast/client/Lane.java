@@ -255,7 +255,7 @@ final class Lane {
   private synchronized void giveUp(Link link) {
     if (links.remove(link)) {
       link.isLate = true;
-      failed(link, "no answer in time");
+      failed(link, "no response in time");
       closeIfUnused(link);
       changed.fire();
     }
