@@ -154,8 +154,8 @@ impl Candidates {
 pub struct Tracker {
     candidates: Candidates,
     watch: WatchStream,
-    /// States that have not been returned yet.
-    pending: VecDeque<ElectionState>,
+    /// Steps that have not been returned yet.
+    pending: VecDeque<Step>,
     wants_progress: bool,
     /// For the candidates.
     charge: Charge,
@@ -189,7 +189,7 @@ impl Tracker {
         let mut pending = VecDeque::new();
         if revision == 0 {
             revision = present;
-            pending.push_back(candidates.state(node, revision));
+            pending.push_back(Step::State(candidates.state(node, revision)));
         }
         let mut watch = node.hub().stream(Duration::from_secs(600));
         watch.charge_to(charge.sibling());
@@ -202,7 +202,11 @@ impl Tracker {
 
     /// Asks for a [`Step::Progress`] when the tracker has reached the present revision.
     pub fn with_progress(mut self) -> Tracker {
-        self.watch.request_progress();
+        match self.pending.back() {
+            // It starts with the present, and a watch that starts in the future drops the request.
+            Some(Step::State(present)) => self.pending.push_back(Step::Progress(present.revision)),
+            _ => self.watch.request_progress(),
+        }
         Tracker { wants_progress: true, ..self }
     }
 
@@ -221,8 +225,8 @@ impl Tracker {
     /// `None` if the history that it needs is compacted or forgotten.
     async fn next_in_history(&mut self, node: &Node) -> Option<Step> {
         loop {
-            if let Some(state) = self.pending.pop_front() {
-                return Some(Step::State(state));
+            if let Some(step) = self.pending.pop_front() {
+                return Some(step);
             }
             // If the key at the head of the queue is detached from its lease, it can leave the queue without being
             // deleted, so no watch event reports it.
@@ -256,7 +260,7 @@ impl Tracker {
                         }
                         let is_new = term(&leader) != term(&before);
                         let state = self.candidates.state(node, main(&events[0]));
-                        self.pending.push_back(ElectionState { is_new, ..state });
+                        self.pending.push_back(Step::State(ElectionState { is_new, ..state }));
                     }
                     self.charge.resize(self.candidates.memory_bytes());
                 }

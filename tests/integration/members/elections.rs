@@ -175,3 +175,32 @@ async fn observers_share_one_watch_and_one_that_resumes_far_back_misses_nothing(
     drop(observers);
     watches(0).await;
 }
+
+/// With a tracker of its own, the observer would also not notice that its member stops.
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_slow_observer_returns_to_the_shared_watch_after_a_compaction() {
+    let cluster = cluster(1, &[]).await;
+    let node = cluster[0].node();
+    let mut elections = ElectionsClient::new(cluster[0].connect().await);
+    let term = elections.campaign(campaign("alice", None)).await.unwrap().into_inner().term;
+    let request = ObserveRequest { name: "job".into(), after_revision: 0 };
+    let mut slow = ElectionsClient::new(cluster[0].connect().await);
+    let mut seen = slow.observe(request).await.unwrap().into_inner();
+
+    // Far more than its connection buffers.
+    const PROCLAMATIONS: usize = 100;
+    for _ in 0..PROCLAMATIONS {
+        let value = vec![b'v'; 100_000].into();
+        elections.proclaim(ProclaimRequest { name: "job".into(), term, value }).await.unwrap();
+    }
+    let revision = node.store().revision();
+    let compact = CompactionRequest { revision, physical: false };
+    KvClient::new(cluster[0].connect().await).compact(compact).await.unwrap();
+    let mut received = 0;
+    while next(&mut seen).await.0 < revision {
+        received += 1;
+    }
+    assert!(received < PROCLAMATIONS, "the observer has not fallen behind");
+    eventually(node, "one watch", || (node.hub().stats().watchers == 1).then_some(())).await;
+}
