@@ -170,7 +170,7 @@ impl GuardedWrite<'_> {
 }
 
 fn end(turn: &Turn) -> Option<OwnedMutexGuard<()>> {
-    locked(&turn).take()
+    locked(turn).take()
 }
 
 /// The key of a compare-and-swap transaction. `None` if `txn` has a failure branch: that branch usually reads the

@@ -277,7 +277,7 @@ async fn next_append(
         && !frame.quiet
         && has_nothing_new
         && checks.can_respond_early(&request);
-    let mut pending_appends = locked(&pending_appends);
+    let mut pending_appends = locked(pending_appends);
     // Answers keep the order of the requests.
     let responded_early =
         is_heartbeat && pending_appends.iter().all(|before| before.responded_early);

@@ -326,7 +326,7 @@ impl Inner {
         self.shared.close();
         match &self.handle {
             WriterHandle::Thread(thread) => {
-                let thread = locked(&thread).take();
+                let thread = locked(thread).take();
                 match thread.map(JoinHandle::join) {
                     None => Ok(()),
                     Some(Ok(result)) => result,
@@ -338,7 +338,7 @@ impl Inner {
                 if let WriterHandle::Task { wake, .. } = &self.handle {
                     wake.notify_one();
                 }
-                let writer = locked(&writer).take();
+                let writer = locked(writer).take();
                 writer.map_or(Ok(()), |writer| finish(*writer, &self.shared))
             }
         }
@@ -362,7 +362,7 @@ fn inline(writer: Writer) -> InlineWriter {
 
 /// Runs all queued operations.
 fn run_inline(writer: &InlineWriter, shared: &Shared) {
-    let mut writer = locked(&writer);
+    let mut writer = locked(writer);
     let Some(writer) = writer.as_mut() else { return };
     let operations = shared.take(usize::MAX);
     if !operations.is_empty() {
@@ -405,7 +405,7 @@ async fn run_simulated_writer(
 
 /// `None` once the writer is closed.
 fn with_writer<T>(writer: &InlineWriter, work: impl FnOnce(&mut Writer) -> T) -> Option<T> {
-    locked(&writer).as_deref_mut().map(work)
+    locked(writer).as_deref_mut().map(work)
 }
 
 #[allow(clippy::disallowed_methods, reason = "the log writer's thread; a simulation drives inline")]
