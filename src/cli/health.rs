@@ -170,12 +170,12 @@ mod tests {
             table(&results),
             "ENDPOINT  HEALTH  TOOK   ERROR\n\
              a:1       true    1.5ms\n\
-             b:1       false          no answer\n"
+             b:1       false          no response\n"
         );
         assert_eq!(
             json(&results),
             "[{\"endpoint\":\"a:1\",\"health\":true,\"took\":\"1.5ms\"},\
-             {\"endpoint\":\"b:1\",\"error\":\"no answer\",\"health\":false}]\n"
+             {\"endpoint\":\"b:1\",\"error\":\"no response\",\"health\":false}]\n"
         );
     }
 }

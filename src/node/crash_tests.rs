@@ -472,7 +472,7 @@ async fn a_state_that_is_older_than_the_log_is_refused() {
     drop(member);
     let refused = OpenMember::open(&vfs, log_dir, &early, state_dir).await.err().expect("refused");
     assert!(
-        refused.contains("begins after entry 6") && refused.contains("holds nothing"),
+        refused.contains("begins after entry 6") && refused.contains("is at the start of the log"),
         "{refused}"
     );
     let elsewhere = Path::new("/empty");

@@ -322,7 +322,10 @@ impl Turn<'_> {
         let grant = self.lease_seconds(record.state).map(|it| (node.new_lease_id(), it));
         let granted = grant.map(|(id, _)| id);
         let put = self.put(record.to_bytes().into(), granted);
-        let is_fenced = !mutant::is("late-result-unfenced");
+        let mut is_fenced = true;
+        if mutant::is("late-result-unfenced") {
+            is_fenced = false;
+        }
         let emptied = stored.start_of(self.token).and(stored.lease);
         let commands = [
             grant.map(|(id, ttl_seconds)| Command::LeaseGrant { id, ttl_seconds }),

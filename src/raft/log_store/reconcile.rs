@@ -35,7 +35,8 @@ impl LogStore {
         let meta = self.inner.shared.read(|state| Ok(state.contents.meta().clone()))?;
         let purged = meta.purged.map(|purged| purged.index);
         if purged > applied.map(|applied| applied.index) {
-            let applied = applied.map_or("nothing".to_owned(), |id| format!("entry {}", id.index));
+            let applied = applied
+                .map_or("the start of the log".to_owned(), |id| format!("entry {}", id.index));
             let text = format!(
                 "it begins after entry {}, but the stored state is at {applied}, so the state is an \
                  outdated copy; {REPLACE_MEMBER}",
