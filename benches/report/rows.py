@@ -135,7 +135,7 @@ def keys(pair: Pair, large: int, view: int) -> Iterator[Row]:
     yield pair.row("fenced-put", "fenced", size=100)
     yield pair.row("get", "get", size=100)
     yield pair.row("put", "put", size=100)
-    yield pair.row("view-load-100", "view-load", size=100, more=ORDERED_VIEW)
+    yield pair.row("view-load-100", "view-load", size=100)
     yield pair.row("view-load-10k", "view-load", size=view, more=ORDERED_VIEW)
     yield pair.row("view-change-10k", "view-change", size=view, more=ORDERED_VIEW)
     yield pair.row("get-1mb", "get", size=large)
