@@ -89,7 +89,7 @@ async fn releasing_a_waiter_does_not_say_that_it_had_the_lock() {
     let (cluster, at) = member().await;
     let mut holder = job(&at, &["doc"], "$ETCD_LOCK_KEY");
     let keys = [Bytes::from(holder.line().await.expect("the key"))];
-    let mut waiter = job(&at, &["doc", "--owner=second"], "");
+    let waiter = job(&at, &["doc", "--owner=second"], "");
     queued(&cluster.channel(0), "doc", &keys).await;
     let token = shown(&at, "doc").await["waiters"][0]["token"].to_string();
     let removed = run(&at, &["locks", "release", "doc", "--token", &token, "--reason=test"]).await;
