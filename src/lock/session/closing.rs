@@ -28,7 +28,7 @@ impl SessionStream<'_> {
         if !proposer.accepts_series(&commands) {
             return Ok(false);
         }
-        // Afterwards the requests that are gone could not be told from the end of the session.
+        // After the Close, a request that was lost earlier looks like one that ended with the session.
         self.report()?;
         self.in_flight.clear();
 
