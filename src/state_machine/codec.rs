@@ -56,11 +56,12 @@ impl CommandEntry {
         }
     }
 
-    /// Whether [`CommandEntry::decode`] accepts `bytes`, the result of [`CommandEntry::encode`]. An entry with very many
-    /// integers can exceed the decoder's limit although its encoding is far smaller (see `NUMBER_BYTES`).
+    /// Whether members can decode `bytes`, the result of [`CommandEntry::encode`] or [`CommandEntry::series`]. An entry with
+    /// very many integers can exceed the decoder's limit although its encoding is far smaller (see `NUMBER_BYTES`).
     /// Entries too small for that are accepted without decoding.
     pub fn is_decodable(bytes: &[u8]) -> bool {
-        bytes.len() <= MAX_VALUE_BYTES / NUMBER_BYTES || CommandEntry::decode(0, bytes).is_ok()
+        bytes.len() <= MAX_VALUE_BYTES / NUMBER_BYTES
+            || CommandEntry::decode_proposal(bytes).is_ok()
     }
 
     /// The inverse of [`CommandEntry::encode`]. The result shares no memory with `bytes`. `index` is the log index

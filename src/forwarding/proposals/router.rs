@@ -111,6 +111,7 @@ impl Router {
     ) -> Result<(u64, Bytes), Failure> {
         let origin = Origin { member: self.replica.identity.member_id, call: self.next_call() };
         let payload = CommandEntry::series(at, origin, self.auth.refreshed(principal), commands);
+        let payload = payload.filter(|it| CommandEntry::is_decodable(it));
         Ok((origin.call, payload.ok_or(Failure::RequestTooLarge)?))
     }
 

@@ -117,7 +117,7 @@ fn transactions_nested_too_deep_are_refused() {
         for _ in 1..depth {
             txn = Txn { success: vec![TxnOp::Txn(txn)], ..empty() };
         }
-        entry(Command::Txn(txn)).encode()
+        entry(Command::Txn(txn))
     };
     CommandEntry::decode(1, &nested(MAX_TXN_DEPTH)).unwrap();
     CommandEntry::decode(1, &nested(MAX_TXN_DEPTH + 1)).unwrap_err();
@@ -144,10 +144,13 @@ fn an_entry_with_too_many_numbers_is_detected_before_it_is_proposed() {
     };
     // The first is larger than what is accepted without decoding it.
     for (count, decodable) in [(700_000, true), (1_000_000, false)] {
-        let bytes = ranges(count);
+        let entry = ranges(count);
+        let bytes = entry.encode();
         assert!((MAX_VALUE_BYTES / NUMBER_BYTES..MAX_VALUE_BYTES).contains(&bytes.len()));
         assert_eq!(CommandEntry::is_decodable(&bytes), decodable, "{count}");
         assert_eq!(CommandEntry::decode(1, &bytes).is_ok(), decodable, "{count}");
+        let chain = CommandEntry::series(entry.at, entry.origin, None, &[entry.command]).unwrap();
+        assert_eq!(CommandEntry::is_decodable(&chain), decodable, "a chain of {count}");
     }
 }
 
