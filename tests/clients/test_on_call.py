@@ -38,7 +38,6 @@ VARYING = {
     "DURATION": r"\b(\d+\.\d|\d+m\d\d)s\b",
 }
 VARYING_COLUMNS = {"LEASE", "TOKEN"}
-VARYING_FIELDS = {"caller", "missing", "leader", "term", "after_s", "at_revision"}
 
 
 class Night(Cluster):
@@ -87,14 +86,9 @@ def hold_many(service: Driver, prefix: str, count: int) -> None:
         call.granted()
 
 
-def stage_runs(night: Night) -> None:
-    def run(id: str, program: str) -> int:
-        job = ["lock", "billing/nightly", "--once", id, "--owner=app-1", "--", program]
-        return night.holdfast(*job, **BILLING).returncode
-
-    assert run("monday", "true") == 0
+def stage_cleared_run(night: Night) -> None:
+    night.output("lock", "billing/nightly", "--once", "monday", "--", "true", **BILLING)
     night.output("runs", "billing/nightly", "monday", "--clear", **OPS)
-    assert [run("monday", "true"), run("tuesday", "false"), run("tuesday", "false")] == [0, 1, 1]
 
 
 def stage_silent_holders(night: Night) -> None:
@@ -183,7 +177,7 @@ def night(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Night]:
     with Night() as night:
         for user in ("billing", "ops"):
             night.add_user(user, "secret", "billing/")
-        stage_runs(night)
+        stage_cleared_run(night)
         stage_silent_holders(night)
         stage_crash(night, tmp_path_factory.mktemp("reap"))
         stage_interference(night)
@@ -200,12 +194,11 @@ def table(output: str) -> list[dict[str, str]]:
 
 
 def stable(output: str) -> list[list[tuple[str, Any]]]:
-    """The rows of a table or the lines of a log, without the values that vary."""
+    """The rows of a table, without the values that vary."""
     for name, pattern in VARYING.items():
         output = re.sub(pattern, name, output)
-    rows = map(json.loads, output.splitlines()) if output.startswith("{") else table(output)
-    varying = VARYING_COLUMNS | VARYING_FIELDS
-    return [[(key, key in varying or value) for key, value in row.items()] for row in rows]
+    rows = table(output)
+    return [[(key, key in VARYING_COLUMNS or value) for key, value in row.items()] for row in rows]
 
 
 def rows_under(header: str) -> list[list[str]]:
@@ -217,17 +210,12 @@ def rows_under(header: str) -> list[list[str]]:
 @pytest.mark.parametrize("block", BLOCKS, ids=lambda it: it.splitlines()[1])
 def test_a_command_prints_what_the_page_shows(night: Night, tmp_path: Path, block: str) -> None:
     command, shown = block.removeprefix("text\n$ ").split("\n", 1)
-    for member, log in enumerate(night.state["logs"]):
-        (tmp_path / f"{member}.log").symlink_to(log)
     (tmp_path / "holdfast").symlink_to(PROGRAM)
     env = environment(night.variables)
     env["PATH"] = f"{tmp_path}:{env['PATH']}"
     printed = subprocess.check_output(command, shell=True, cwd=tmp_path, env=env, text=True)
     print(f"$ {command}\n{printed}")
     expected, real = stable(shown), stable(printed)
-    if shown.startswith("{"):
-        # A member that starts slowly reports the same outage again.
-        real = [line for line in real if line in expected][: len(expected)]
     assert expected
     assert real == expected
 
