@@ -11,7 +11,8 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 
 use super::archive::Archive;
-use super::summary::StateSummary;
+use super::format::Header;
+use super::summary::{Outline, StateSummary};
 use holdfast_base::types::{ClusterId, MemberId};
 use holdfast_node::restore::{BuildError, DataDirBuilder};
 use holdfast_raft::replica::Identity;
@@ -20,6 +21,8 @@ use holdfast_state_machine::{RestoreRebase, TokenDigits};
 
 /// The longest default TTL of any client.
 const USUAL_PAUSE: Duration = Duration::from_secs(60);
+/// A pause stops all locks and jobs, and nothing ends it early. So only the operator can choose a longer one.
+const MAX_DERIVED_PAUSE: Duration = Duration::from_secs(600);
 
 /// How a restore chooses the first revision of the new cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,12 +43,38 @@ pub enum Pause {
 }
 
 impl Pause {
-    pub(super) fn beside(self, longest_saved_ttl: Duration) -> Duration {
-        match self {
-            Pause::Covering(ttl) => USUAL_PAUSE.max(ttl).max(longest_saved_ttl),
-            Pause::Exactly(pause) => pause,
+    /// The pause for the state `saved`, whose file has `header`.
+    ///
+    /// Any lease may have got a lock since the backup. One above [`MAX_DERIVED_PAUSE`] is taken for that of data, unless it is
+    /// a session or in a queue.
+    pub(super) fn beside(self, header: &Header, saved: &Outline) -> Result<Duration, PauseError> {
+        let configured = match self {
+            Pause::Covering(ttl) => USUAL_PAUSE.max(ttl),
+            Pause::Exactly(pause) => return Ok(pause),
+        };
+        let of_sessions = Duration::from_secs(header.longest_ttl_seconds.unwrap_or(0));
+        let of_locks = saved.longest_lock_ttl().max(of_sessions);
+        if of_locks > MAX_DERIVED_PAUSE.max(configured) {
+            return Err(PauseError { ttl_seconds: of_locks.as_secs() });
         }
+        let leases = saved.machine.leases().iter();
+        let ttls = leases.map(|(_, it)| Duration::from_secs(it.ttl_seconds.unsigned_abs()));
+        Ok(ttls
+            .filter(|ttl| *ttl <= MAX_DERIVED_PAUSE)
+            .fold(configured.max(of_locks), Duration::max))
     }
+}
+
+/// The pause that would be safe is too long to be a default.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a lock or session in the data has a TTL of {ttl_seconds}s, and its client may have taken other locks since. \
+     Waiting for it would stop all locks and jobs for that long. To wait, pass --holdfast-restore-pause {ttl_seconds}s. \
+     Otherwise stop such clients, and pass the longest TTL of the others, such as 60s. A lock in the data stays \
+     held for its own TTL either way"
+)]
+pub struct PauseError {
+    ttl_seconds: u64,
 }
 
 /// The options of a restore, which must be the same on all members.

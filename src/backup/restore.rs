@@ -2,12 +2,11 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use super::archive::{Archive, ArchiveError};
 use super::dropped_runs::DroppedRuns;
 use super::format::Header;
-use super::new_cluster::{FirstRevision, NewMember, Plan, RestoredMember, finish};
+use super::new_cluster::{FirstRevision, NewMember, PauseError, Plan, RestoredMember, finish};
 use super::summary::{Pairs, StateSummary, Summarizer};
 use super::swap::{self, Locked, SwapError};
 use holdfast_base::vfs::OsVfs;
@@ -15,7 +14,7 @@ use holdfast_mvcc::HashKv;
 use holdfast_node::DataDir;
 use holdfast_node::restore::{BuildError, DataDirBuilder};
 use holdfast_state_machine::{
-    Fault, LeasedKeys, Machine, Pair, Restoration, RestoreRebase, TokenDigits,
+    BLIND_BUMP_REVISION, Fault, LeasedKeys, Machine, Pair, Restoration, RestoreRebase, TokenDigits,
 };
 
 /// A batch is written once it has this many pairs, or this many bytes of keys and values.
@@ -25,53 +24,33 @@ const BATCH_BYTES: usize = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error("{}: {source}", path.display())]
-    File { path: PathBuf, source: ArchiveError },
-    #[error("{}: {source}", path.display())]
-    State { path: PathBuf, source: Fault },
-    #[error("{}: its header says revision {declared}, its state is at {found}", path.display())]
-    RevisionMismatch { path: PathBuf, declared: i64, found: i64 },
+    File { path: PathBuf, source: Failure },
     #[error(transparent)]
-    Build(#[from] BuildError),
+    Build(BuildError),
     #[error(transparent)]
     Swap(#[from] SwapError),
 }
 
 /// A [`RestoreError`] before the path of the file is added.
-enum Failure {
-    File(ArchiveError),
-    State(Fault),
-    Build(BuildError),
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    #[error(transparent)]
+    State(#[from] Fault),
+    #[error("its header says revision {declared}, its state is at {found}")]
     RevisionMismatch { declared: i64, found: i64 },
-}
-
-impl From<ArchiveError> for Failure {
-    fn from(error: ArchiveError) -> Failure {
-        Failure::File(error)
-    }
-}
-
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Failure {
-        Failure::State(fault)
-    }
-}
-
-impl From<BuildError> for Failure {
-    fn from(error: BuildError) -> Failure {
-        Failure::Build(error)
-    }
+    #[error(transparent)]
+    Pause(#[from] PauseError),
+    #[error(transparent)]
+    Build(#[from] BuildError),
 }
 
 impl Failure {
     fn with_path(self, path: &Path) -> RestoreError {
-        let path = path.to_owned();
         match self {
-            Failure::File(source) => RestoreError::File { path, source },
-            Failure::State(source) => RestoreError::State { path, source },
             Failure::Build(error) => RestoreError::Build(error),
-            Failure::RevisionMismatch { declared, found } => {
-                RestoreError::RevisionMismatch { path, declared, found }
-            }
+            source => RestoreError::File { path: path.to_owned(), source },
         }
     }
 }
@@ -134,6 +113,12 @@ fn build(
     if let FirstRevision::At(revision) = plan.first {
         plan.rebase.bump_revision = bump_to(revision, header.revision)?;
     }
+    // The clock skips as far as the billion of etcd's runbook is meant to. Added to a revision from the clock, that billion would
+    // be hours ahead of it, and above the first revision of the next restore.
+    let is_from_clock = plan.follows_clock() && header.revision >= TokenDigits::CLOCK_FROM;
+    if is_from_clock && plan.rebase.bump_revision <= BLIND_BUMP_REVISION {
+        plan.rebase.bump_revision = 0;
+    }
     let rebase = plan.rebase;
     if plan.digits == Some(TokenDigits::Fourteen) && header.revision >= TokenDigits::LONG_FROM {
         let reason =
@@ -175,14 +160,16 @@ fn build(
     let keeping = RestoreRebase { mark_compacted: plan.follows_clock(), ..rebase };
     builder.write(keeping.keep_mark(summary.compacted == summary.revision))?;
 
-    let is_short = began_short && summary.revision < TokenDigits::LONG_FROM;
+    // A bump can pass the clock, and the first leader then takes long tokens. No member may decide that by its own clock here.
+    let is_bumped = plan.follows_clock() && rebase.bump_revision > 0;
+    let short_below = if is_bumped { TokenDigits::CLOCK_FROM } else { TokenDigits::LONG_FROM };
+    let is_short = began_short && summary.revision < short_below;
     let is_long_by_old_data =
         plan.digits.is_none() && plan.follows_clock() && is_short && had_long_tokens;
     let fitting =
         if is_short && !is_long_by_old_data { TokenDigits::Fourteen } else { TokenDigits::Sixteen };
     let digits = plan.digits.unwrap_or(fitting);
-    let noted_ttl = Duration::from_secs(header.longest_ttl_seconds.unwrap_or(0));
-    let pause = plan.pause.beside(noted_ttl.max(saved.longest_lock_ttl()));
+    let pause = plan.pause.beside(&header, &saved)?;
     let restoration = Restoration::new(&saved.machine, digits, pause, plan.is_move());
     builder.write(restoration.pairs(&saved.machine, &saved.lock_leases))?;
     drop(saved);

@@ -21,7 +21,7 @@ use super::compare::{Comparison, compare};
 use super::etcd::{self, EtcdError, EtcdFile};
 use super::format::{HASH_BYTES, Header};
 use super::new_cluster::{NewMember, Pause, Plan, RestoredMember};
-use super::restore::{RestoreError, Restored, check, inspect, restore};
+use super::restore::{Failure, RestoreError, Restored, check, inspect, restore};
 use super::summary::StateSummary;
 use holdfast_base::random::Random;
 use holdfast_base::types::{ClusterId, Incarnation, LeaseId, MemberId, Revision, Timestamp};
@@ -328,7 +328,7 @@ fn a_refused_file_changes_nothing_and_only_a_members_data_are_set_aside() {
     bytes[250] ^= 1;
     let damaged = scene.file(&bytes);
     let refused = attempt(&damaged, DEFAULT, &member).expect_err("damaged");
-    assert!(matches!(refused, RestoreError::File { .. }), "{refused}");
+    assert!(matches!(refused, RestoreError::File { source: Failure::Archive(_), .. }), "{refused}");
     assert!(inspect(&damaged).is_err());
     assert!(!member.data_dir.exists());
 
@@ -362,7 +362,7 @@ fn a_refused_file_changes_nothing_and_only_a_members_data_are_set_aside() {
     let beyond =
         RestoreRebase { bump_revision: i64::MAX - 1, mark_compacted: true, forget_leases: false };
     let refused = attempt(&whole, beyond, &scene.member()).expect_err("no such revision");
-    assert!(matches!(refused, RestoreError::State { .. }), "{refused}");
+    assert!(matches!(refused, RestoreError::File { source: Failure::State(_), .. }), "{refused}");
     let text = scene.file(b"some text");
     let refused = attempt(&text, DEFAULT, &scene.member()).expect_err("no state");
     assert!(refused.to_string().contains("neither a snapshot of Holdfast or etcd"), "{refused}");

@@ -88,7 +88,7 @@ pub struct Options {
     token_digits: Option<TokenDigits>,
 
     /// Skip at least this many revisions. With to:REVISION, continue exactly there instead of following the clock; that must
-    /// exceed every token that was ever issued [default: 0, or a billion with --mark-compacted=false]
+    /// exceed every token that was ever issued. The clock replaces a COUNT of up to a billion [default: 0, or a billion with --mark-compacted=false]
     #[arg(long, value_name = "COUNT", value_parser = Bump::parse)]
     bump_revision: Option<Bump>,
 
@@ -303,8 +303,8 @@ fn warnings(restored: &Restored, plan: Plan) -> Vec<String> {
              tokens that long: pass --token-digits 16 to each member that prints another cluster id".to_owned(),
         ),
         _ => (is_long && plan.digits.is_none()).then(|| {
-            "fencing tokens get 16 digits, because the old cluster may have issued tokens that long. Only clients in \
-             Lua, such as APISIX, need fewer: see --token-digits".to_owned()
+            "fencing tokens get 16 digits, because the old cluster or --bump-revision may have reached that length. \
+             Only clients in Lua, such as APISIX, need fewer: see --token-digits".to_owned()
         }),
     };
     let others = [

@@ -39,6 +39,9 @@ impl TokenDigits {
     /// The first revision with more than 14 digits.
     pub const LONG_FROM: i64 = 10_i64.pow(14);
 
+    /// Only a clock leads to this revision. Writes would need 12 years at 25,000 a second.
+    pub const CLOCK_FROM: i64 = 10_i64.pow(13);
+
     /// Whether a pair of a backup shows that its cluster began with short tokens, and that each of its backups shows that.
     /// Any other cluster may have been replaced by one with long tokens since.
     pub fn is_short_by((key, value): &Pair) -> bool {
@@ -133,16 +136,12 @@ impl Machine {
     /// A test for whether a lease is from the backup, and counts as ended for its client, although it still keeps its keys.
     ///
     /// The client may have taken a lock with it since the backup. A successful renewal would let that client continue to
-    /// work, without a key that keeps others out. A lease that outlasts the pause can be renewed afterwards.
+    /// work, without a key that keeps others out. With a long TTL, its first renewal can come after the pause.
     pub fn ended_by_restore(&self) -> impl Fn(LeaseId) -> bool {
-        let restoration = self.restoration();
+        let first_index = self.restoration().map_or(0, |it| it.first_index);
         move |id| {
-            restoration.is_some_and(|it| {
-                self.leases.get(id).is_some_and(|lease| {
-                    lease.renewed_at_index < it.first_index
-                        && lease.deadline.min(self.now) <= it.resumes_at
-                })
-            })
+            first_index > 0
+                && self.leases.get(id).is_some_and(|it| it.renewed_at_index < first_index)
         }
     }
 }

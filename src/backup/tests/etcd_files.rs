@@ -165,8 +165,10 @@ fn a_cluster_restored_from_etcd_continues_where_etcd_was() {
     let damaged = scene.file(&damaged);
     let member = scene.member();
     let refused = attempt(&damaged, DEFAULT, &member).expect_err("the hash does not match");
-    let is_wrong_hash =
-        matches!(refused, RestoreError::File { source: ArchiveError::WrongHash, .. });
+    let is_wrong_hash = matches!(
+        refused,
+        RestoreError::File { source: Failure::Archive(ArchiveError::WrongHash), .. }
+    );
     assert!(is_wrong_hash, "{refused}");
     assert!(!member.data_dir.exists());
     // A member's db has no hash, and room to grow.

@@ -13,7 +13,7 @@ fn exactly(seconds: u64) -> Plan {
 }
 
 #[test]
-fn the_pause_covers_the_ttls_of_locks_and_sessions_but_not_those_of_data() {
+fn the_pause_covers_all_ttls_but_the_long_ones_of_data() {
     let (mut scene, mut member) = (Fixture::new(), with_lock());
     let mut pause = |file: &[u8], plan| restored(&mut scene, file, plan).pause_left_seconds();
     member.ok(grant(8, 86_400));
@@ -34,10 +34,29 @@ fn the_pause_covers_the_ttls_of_locks_and_sessions_but_not_those_of_data() {
         pause(&image_in_etcd_format(member.machine.image(), header), Plan::default()),
         Some(120)
     );
+
+    // An idle session of etcd's clients.
+    member.ok(grant(11, 300));
+    assert_eq!(pause(&in_etcd_format(&member.machine), Plan::default()), Some(300));
 }
 
 #[test]
-fn a_lock_outlasts_the_pause_and_no_lease_of_a_backup_is_renewed_during_it() {
+fn a_lock_with_a_ttl_of_days_stops_no_other_lock_unless_the_operator_chooses_that() {
+    let (mut scene, mut member) = (Fixture::new(), with_lock());
+    member.ok(grant(10, 259_200));
+    member.ok(Command::Put(put_on("freeze/a", "", 10)));
+    let (bytes, new) = (in_etcd_format(&member.machine), scene.member());
+    let refused = restore(&scene.file(&bytes), Plan::default(), &new, &mut |_| {}).unwrap_err();
+    assert!(refused.to_string().contains("--holdfast-restore-pause 259200s"), "{refused}");
+    assert!(!new.data_dir.exists());
+
+    let machine = restored(&mut scene, &bytes, exactly(60));
+    assert_eq!(machine.pause_left_seconds(), Some(60));
+    assert_eq!(machine.leases().get(LeaseId(10)).unwrap().deadline, Timestamp(259_200_000));
+}
+
+#[test]
+fn a_lock_outlasts_the_pause_and_no_lease_of_a_backup_is_ever_renewed() {
     let (mut scene, mut member) = (Fixture::new(), with_lock());
     member.ok(grant(8, 40));
     member.ok(grant(9, 3_600));
@@ -56,7 +75,7 @@ fn a_lock_outlasts_the_pause_and_no_lease_of_a_backup_is_renewed_during_it() {
         principal: None,
     };
     machine.apply(Position { term: 1, index: 100 }, &tick, &mut Batch::default()).expect("applied");
-    assert_eq!((machine.pause_left_seconds(), ended(&machine)), (None, [true, true, false]));
+    assert_eq!((machine.pause_left_seconds(), ended(&machine)), (None, [true; 3]));
 
     for plan in [exactly(0), UNCHANGED.into()] {
         assert_eq!(ended(&restored(&mut scene, &file, plan)), [false; 3], "{plan:?}");

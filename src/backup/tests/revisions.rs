@@ -100,6 +100,27 @@ fn a_file_that_is_ahead_of_the_clock_still_skips_revisions() {
 }
 
 #[test]
+fn tokens_grow_through_restores_with_a_bump() {
+    let mut scene = Fixture::new();
+    let bump =
+        |bump_revision| Plan::from(RestoreRebase { bump_revision, ..Plan::default().rebase });
+    let (of_etcd, oldest) = (bump(1_000_000_000), of_new_cluster(&mut scene));
+    let first = elected(&mut scene, &oldest, of_etcd, UNIX_MS);
+    let newer = scene.file(&in_etcd_format(&first));
+    for (ms, file) in (1..).zip([&newer, &oldest]) {
+        let next = elected(&mut scene, file, of_etcd, UNIX_MS + ms);
+        assert_eq!(revision(&next), SHORT + 25 * ms.cast_signed());
+    }
+
+    // A larger one passes the clock, and the member's directory records the long tokens.
+    let member = scene.member();
+    for (ms, (file, plan)) in (1..).zip([(&newer, bump(2_000_000_000)), (&oldest, of_etcd)]) {
+        let next = elected_in(&member, file, plan, UNIX_MS + ms).unwrap();
+        assert_eq!(revision(&next), LONG + 1_000 * ms.cast_signed());
+    }
+}
+
+#[test]
 fn a_move_skips_no_revisions_even_if_all_history_is_compacted() {
     let (mut scene, mut member) = (Fixture::new(), with_lock());
     let saved = member.machine.store().revision();

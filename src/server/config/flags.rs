@@ -205,7 +205,8 @@ flags! {
     DEFAULT_SESSION_TTL: i64 = Flag::new("holdfast-default-session-ttl", "DURATION", session_ttl_seconds).default("30s");
 
     /// For `restore` and --force-new-cluster: how long the new cluster grants no lock. It must cover the longest TTL of the old
-    /// cluster's clients, who may work until then. Use 0s only if all have stopped [default: 60s, or the longest TTL in the data]
+    /// cluster's clients, who may work until then. Use 0s only if all have stopped [default: 60s, or the longest TTL in the data,
+    /// up to 10m]
     RESTORE_PAUSE: Duration = Flag::new("holdfast-restore-pause", "DURATION", duration);
 }
 
