@@ -263,6 +263,9 @@ fn meant_flag(name: &str, known: &FlagsByVariable) -> Option<&'static str> {
 
 /// The known variable that `name`, in upper case, is a misspelling of.
 fn nearest<'a>(name: &str, known: &'a FlagsByVariable) -> Option<&'a String> {
+    // CA is only two letters from CRL. The first of these names is one of older releases of etcd.
+    let name = name.replace("PEER_CA_FILE", "PEER_TRUSTED_CA_FILE");
+    let name = &name.replace("CLIENT_CA_FILE", "TRUSTED_CA_FILE");
     let typos = |known: &str| match without_prefix(name) != name {
         true => edit_distance(without_prefix(name), without_prefix(known)),
         false => edit_distance(name, known),

@@ -136,11 +136,14 @@ fn an_ignored_protection_of_the_client_port_needs_logins() {
 #[test]
 fn an_ignored_protection_of_the_peer_port_is_refused() {
     let hash = format!("--holdfast-root-password-hash={}", bcrypt::hash("root", 4).unwrap());
-    let error = check_in(&[&hash], &[("ETCD_PEER_TRUSTED_CA_FIL", "ca.crt")]).unwrap_err();
-    assert!(error.to_string().contains("did you mean ETCD_PEER_TRUSTED_CA_FILE?"), "{error}");
+    for name in ["ETCD_PEER_TRUSTED_CA_FIL", "ETCD_PEER_CA_FILE"] {
+        let error = check_in(&[&hash], &[(name, "ca.crt")]).unwrap_err();
+        assert!(error.to_string().contains("did you mean ETCD_PEER_TRUSTED_CA_FILE?"), "{error}");
+    }
 
     let secure = "listen-peer-urls: https://127.0.0.1:2380\ninitial-advertise-peer-urls: https://127.0.0.1:2380\n\
                   peer-transport-security: {cert-file: a, key-file: b, trusted-ca-file: c}";
     let stale = [("ETCD_PEER_TRUSTED_CA_FILE", "old"), ("ETCD_PEER_CLIENT_CERT_AUTH", "true")];
     assert_eq!(beside(secure, &[], &stale).warnings.len(), 2);
+    assert_eq!(beside(secure, &[], &[("ETCD_PEER_CA_FILE", "c")]).warnings.len(), 1);
 }
