@@ -31,6 +31,7 @@ SAVE = "It encodes and verifies each record. etcd copies its file."
 RESTORE = "It checks each record and builds a store. etcd copies a file, and indexes it later."
 REBUILDS = "A member loads all values and queues into memory. etcd reads values on demand."
 DELETES = "It ends each lock and records that. For etcd they are only keys."
+ALL_MEMBERS = "It checks every member, and that they form one cluster. The peer asks one member."
 DURABLE_RENEWAL = "A renewal is committed on a majority. etcd renews only in its leader's memory."
 
 
@@ -174,7 +175,7 @@ def store(title: str, count: int) -> Section:
         single("locks", "locks", "get job/ --prefix", more=LISTING),
         single("elections", "elections", "get job/ --prefix", more=LISTING),
         single("get-prefix", "get job/ --prefix", "get job/ --prefix"),
-        cli("status", "status", "endpoint status"),
+        cli("status", "status", "endpoint status", more=ALL_MEMBERS),
         alike("range-json", call("/v3/kv/range", **span, limit=10_000)),
         alike("metrics", call("/metrics")),
         alike("ui-keys", page),

@@ -1,7 +1,7 @@
 """Times every feature through every interface, beside etcd, and prints the worst row first.
 
 A row that fails is reported, and the exit code is then 1. With --write, the measured rows replace
-those of the same name in benches/README.md, and the manual's summaries follow from that table.
+those of the same name in benches/table.csv, and the manual's summaries follow from that table.
 
 To compare two builds, use many short rounds. With more than eight, the spread is a 95 % confidence
 interval of the median. It covers the noise between rounds, but not that between two starts of a
@@ -11,6 +11,7 @@ cluster. To see that, compare a build with itself:
 """
 
 import argparse
+import csv
 import math
 import re
 import statistics
@@ -44,6 +45,7 @@ Cells = list[str]
 COLUMNS = ("row", "peer", TIME, "ratio", MEMBERS, "ratio", CLIENT, "ratio", COMMITS, MEMORY)
 TIME_RATIO, MEMBERS_RATIO = COLUMNS.index(TIME) + 1, COLUMNS.index(MEMBERS) + 1
 FAILED = "failed"
+FILE = tools.BENCHES / "table.csv"
 # A smaller ratio is within the noise of three short rounds.
 BEHIND = 1.1
 
@@ -76,8 +78,18 @@ def badness(cells: Cells) -> float:
     return max(ratio(cells, it) or 0 for it in (TIME_RATIO, MEMBERS_RATIO))
 
 
-def worst_first(rows: Iterable[Cells]) -> str:
-    return pages.table(COLUMNS, sorted(rows, key=badness, reverse=True))
+def worst_first(rows: Iterable[Cells]) -> list[Cells]:
+    return sorted(rows, key=badness, reverse=True)
+
+
+def stored() -> dict[str, Cells]:
+    with FILE.open(newline="") as file:
+        return {cells[0]: cells for cells in list(csv.reader(file))[1:]}
+
+
+def store(rows: Iterable[Cells]) -> None:
+    with FILE.open("w", newline="") as file:
+        csv.writer(file, lineterminator="\n").writerows([COLUMNS, *worst_first(rows)])
 
 
 @contextmanager
@@ -146,7 +158,7 @@ def summary(all_sections: Sequence[Section], rows: dict[str, Cells]) -> str:
 
 def behind(reasons: dict[str, str], rows: dict[str, Cells]) -> str:
     names: dict[str, list[str]] = {}
-    for cells in sorted(rows.values(), key=badness, reverse=True):
+    for cells in worst_first(rows.values()):
         if FAILED in cells:
             names.setdefault("The measurement has failed.", []).append(f"`{cells[0]}`")
         elif badness(cells) > BEHIND:
@@ -159,9 +171,9 @@ def behind(reasons: dict[str, str], rows: dict[str, Cells]) -> str:
 
 def write(all_sections: Sequence[Section], measured: Sequence[Cells]) -> None:
     reasons = {f"{it.name}/{row.name}": row.more for it in all_sections for row in it.rows}
-    rows = {name: it for name, it in pages.rows("table").items() if name in reasons}
+    rows = {name: it for name, it in stored().items() if name in reasons}
     rows |= {it[0]: it for it in measured}
-    pages.write("table", worst_first(rows.values()))
+    store(rows.values())
     pages.write("interfaces", summary(all_sections, rows))
     pages.write("behind", behind(reasons, rows))
     if (failover := rows.get("grpc/failover")) and FAILED not in failover:
@@ -209,5 +221,5 @@ def main(arguments: Sequence[str]) -> int:
             if options.write:
                 write(all_sections, measured)
                 pages.write("table-method", method)
-    print(f"{method}\n\n{worst_first(measured)}")
+    print(f"{method}\n\n{pages.table(COLUMNS, worst_first(measured))}")
     return int(any(FAILED in it for it in measured))

@@ -16,6 +16,7 @@ from rows import RESTORE, sections
 def copies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     copied = [shutil.copy(it, tmp_path / str(at)) for at, it in enumerate(pages.PAGES)]
     monkeypatch.setattr(pages, "PAGES", copied)
+    monkeypatch.setattr(table, "FILE", tmp_path / "table.csv")
 
 
 def measured(name: str, time_ratio: float, cpu_ratio: float) -> list[str]:
@@ -32,13 +33,13 @@ def test_each_result_has_a_place_and_other_text_stays() -> None:
 
 
 def test_a_later_run_replaces_only_its_rows_and_the_summaries_follow() -> None:
-    pages.write("table", table.worst_first([measured("go/deleted", 9, 9)]))
+    table.store([measured("go/deleted", 9, 9)])
     first = [measured("go/get", 3, 1), measured("go/put", 0.5, 0.4), measured("go/once", 0.5, 1.2)]
     table.write(sections(1), first)
     failed = table.failure("cli/get", RuntimeError())
     table.write(sections(1), [measured("go/get", 1.05, 1), measured("large/restore", 4, 1), failed])
 
-    assert list(pages.rows("table")) == ["cli/get", "large/restore", "go/once", "go/get", "go/put"]
+    assert list(table.stored()) == ["cli/get", "large/restore", "go/once", "go/get", "go/put"]
     go = pages.rows("interfaces")["Go (`go`)"]
     assert go[1:] == ["3", "0.50 (0.50 to 1.05)", "1.00 (0.40 to 1.20)"]
     behind = pages.rows("behind")
