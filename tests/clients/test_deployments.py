@@ -1,7 +1,7 @@
 """With each guide's shutdown, a deployment repeats no job. Without a drain, it does.
 
-The program is a block under the guide's heading "Shut down". Each instance calls `once` for the ids
-1, 2, 3 and so on. A row of `GUIDES` supplies the two placeholders of the block:
+The guide links to the program under its heading "Shut down". Each instance calls `once` for the ids
+1, 2, 3 and so on. A row of `GUIDES` supplies the two placeholders of the program:
 
 next_job()   returns the next of these ids
 work(id)     prints "begun ID", sleeps for half a second, and prints "ended ID"; it flushes both
@@ -20,7 +20,7 @@ import pytest
 from cluster import Cluster
 from drivers import CLIENTS, ROOT, THIN_CLIENTS
 from inbox import PATIENCE, eventually
-from test_manual import go_module
+from test_manual import example, go_module
 
 INSTANCES = 3
 
@@ -29,20 +29,17 @@ Command = Sequence[str | Path]
 
 @dataclass(frozen=True)
 class Guide:
-    page: str
-    # Completes the block in a folder, and returns what starts it.
+    # The program's path in docs/examples.
+    path: str
+    # Completes the program in a folder, and returns what starts it.
     build: Callable[[str, Path], Command]
-    # The block's close, and one that stops all work at once.
+    # The program's close, and one that stops all work at once.
     close: str
     abrupt_close: str
-    # Which block of the section it is.
-    index: int = 0
     exit_code: int = 0
 
     def code(self) -> str:
-        page = (ROOT / "docs/guide" / self.page).read_text()
-        section = page.split("\n## Shut down\n")[1].split("\n## ")[0]
-        return str(re.findall(r"```\w+\n(.*?)```", section, re.S)[self.index])
+        return example(self.path)
 
 
 THREADS_JOBS = """import itertools, time
@@ -54,7 +51,7 @@ def work(id):
     time.sleep(0.5)
     print("ended", id, flush=True)
 """
-ASYNCIO_JOBS = """import itertools
+ASYNCIO_JOBS = """import asyncio, itertools
 ids = itertools.count(1)
 async def next_job():
     return str(next(ids))
@@ -78,7 +75,8 @@ func work(_ context.Context, id string) error {
 
 def python(jobs: str) -> Callable[[str, Path], Command]:
     def build(code: str, folder: Path) -> Command:
-        (folder / "service.py").write_text(jobs + code)
+        (folder / "service.py").write_text(code)
+        (folder / "jobs.py").write_text(jobs)
         path = f"PYTHONPATH={ROOT}/clients/python/src"
         return ["env", path, sys.executable, folder / "service.py"]
 
@@ -94,9 +92,11 @@ def go(code: str, folder: Path) -> Command:
 
 
 GUIDES = {
-    "threads": Guide("python.md", python(THREADS_JOBS), ".close()", ".close(drain=0)"),
-    "asyncio": Guide("python.md", python(ASYNCIO_JOBS), ".close()", ".close(drain=0)", index=1),
-    "go": Guide("go.md", go, ".Close()", ".CloseAfter(0)"),
+    "threads": Guide("python/shutdown.py", python(THREADS_JOBS), ".close()", ".close(drain=0)"),
+    "asyncio": Guide(
+        "python/shutdown_asyncio.py", python(ASYNCIO_JOBS), ".close()", ".close(drain=0)"
+    ),
+    "go": Guide("go/shutdown/main.go", go, ".Close()", ".CloseAfter(0)"),
 }
 
 

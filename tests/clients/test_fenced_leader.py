@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import sys
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,14 +13,14 @@ from cluster import Cluster
 from drivers import ROOT, environment
 from inbox import eventually
 from postgres import pgbouncer, postgres, query
-from test_manual import SOURCE, blocks
+from test_manual import SOURCE, blocks, example
 
 pytestmark = pytest.mark.manual
 
 PAGE = ROOT / "docs/guide/fencing.md"
 (SETUP,) = blocks("sh", PAGE)
-(PROGRAM,) = [it for it in blocks("python", PAGE) if ".lead(" in it]
-# The page's TTL would only make the test longer.
+PROGRAM = example("fencing/leader.py")
+# The program's TTL would only make the test longer.
 SHORT_TTL = "ttl=9"
 # The line before which the program freezes, and what it says when it wakes.
 FREEZES = {
@@ -48,6 +49,11 @@ def database() -> Iterator[dict[str, str]]:
     with postgres() as variables:
         subprocess.run(["sh", "-ec", SETUP], env=environment(variables), check=True)
         yield variables
+
+
+def test_the_page_quotes_the_program() -> None:
+    (excerpt,) = blocks("python", PAGE)
+    assert textwrap.indent(excerpt, " " * 8) in PROGRAM
 
 
 @pytest.mark.parametrize("where", FREEZES)

@@ -113,7 +113,7 @@ def test_the_jar_is_installed_and_runs_the_guide(tmp_path: Path, single: Cluster
     (application / "pom.xml").write_text(
         APPLICATION.format(dependency=dependency, surefire=DEBIANS_SUREFIRE)
     )
-    whole, service = map(guide_program, ("Example", "Service"))
+    whole, service = guide_program("Example"), (EXAMPLES / "Service.java").read_text()
     snippets = [it for it in blocks("java", GUIDE) if not it.startswith("import")]
     (readme,) = blocks("java", PACKAGE / "README.md")
     (code / "Example.java").write_text(whole)

@@ -19,8 +19,9 @@ from inbox import eventually
 PAGES = [ROOT / "README.md", *ROOT.glob("clients/*/README.md"), *ROOT.glob("docs/guide/*.md")]
 # Such an example runs for ever, so its `work` ends the process.
 ENDLESS = re.compile(r"\.(lead|observe|shards|watch|view)\(", re.I)
-# test_deployments.py, test_frameworks.py and test_fenced_leader.py run these.
-RUN_ELSEWHERE = re.compile(r"next_job|nextJob|django|psycopg")
+# test_frameworks.py, test_recipes.py and test_fenced_leader.py run these.
+RUN_ELSEWHERE = re.compile(r"django|psycopg|RAISE_FENCE")
+EXAMPLES = ROOT / "docs/examples"
 TUTORIAL = ROOT / "docs/guide/tutorial.md"
 SOURCE = {"PYTHONPATH": str(ROOT / "clients/python/src")}
 
@@ -30,6 +31,10 @@ def blocks(language: str, *pages: Path) -> list[str]:
     found = [it for text in texts for it in re.findall(f"```{language}\n(.*?)```", text, re.S)]
     assert found
     return list(dict.fromkeys(found))
+
+
+def example(path: str) -> str:
+    return (EXAMPLES / path).read_text()
 
 
 def run(cluster: Cluster, folder: Path, *command: str | Path, **variables: str) -> str:
@@ -62,7 +67,7 @@ def test_python(single: Cluster, tmp_path: Path) -> None:
 
 
 def test_the_view_for_fastapi_serves_in_each_lifespan(single: Cluster, tmp_path: Path) -> None:
-    program = f"import asyncio\n{(ROOT / 'docs/examples/fastapi_view.py').read_text()}"
+    program = f"import asyncio\n{example('fastapi_view.py')}"
     program += "async def main():\n async with lifespan(api): print(await color())\n"
     program += "asyncio.run(main())\n" * 2
     single.etcdctl("put", "config/color", "green")
@@ -78,9 +83,7 @@ def go_module(folder: Path) -> None:
 
 def test_go(single: Cluster, tmp_path: Path) -> None:
     go_module(tmp_path)
-    for code in blocks("go"):
-        if RUN_ELSEWHERE.search(code):
-            continue
+    for code in (*blocks("go"), example("go/lock/main.go"), example("go/export_test.go")):
         whole = f"""package main
             import ("context"; "errors"; "log"; "os"; "os/exec"; "holdfast.invalid/holdfast")
             import "time"
@@ -94,7 +97,7 @@ def test_go(single: Cluster, tmp_path: Path) -> None:
                 if err != nil {{ log.Fatal(err) }}
             }}"""
         verb, name = ("test", "a_test.go") if "func Test" in code else ("run", "main.go")
-        (tmp_path / name).write_text(code if code.startswith("package") else whole)
+        (tmp_path / name).write_text(code if re.search("^package ", code, re.M) else whole)
         run(single, tmp_path, "go", verb, name)
 
 
@@ -121,9 +124,7 @@ def rustc_flags(*further_crates: str) -> list[str]:
 
 def test_rust(single: Cluster, tmp_path: Path) -> None:
     modules = []
-    for code in blocks("rust"):
-        if RUN_ELSEWHERE.search(code):
-            continue
+    for code in (*blocks("rust"), example("rust/export_test.rs")):
         work = "{ std::process::exit(0) }" if ENDLESS.search(code) else "{}"
         if re.search(r"\|attempt\| work\(", code):
             work = "-> std::io::Result<()> { Ok(()) }"

@@ -14,7 +14,7 @@ import pytest
 from cluster import Cluster
 from drivers import ROOT, TARGET, THIN_CLIENTS, Call, Driver, lock
 from inbox import PATIENCE, now
-from test_manual import blocks, run
+from test_manual import blocks, example, run
 from thin import REAL_LOGIN, stop_worker_and_standby
 
 TOOLS = TARGET / "clients/node"
@@ -73,7 +73,7 @@ def test_the_guide_runs_as_printed(single: Cluster, project: Path) -> None:
     """All examples are also checked against the package's types."""
     start = 'import { connect } from "holdfast-client";\nawait using hf = await connect();\n'
     examples = blocks("js", GUIDE, ROOT / "clients/node/README.md") + blocks("ts", GUIDE)
-    examples.append((ROOT / "docs/examples/node/export.test.mjs").read_text())
+    examples += [example("node/export.test.mjs"), example("node/shutdown.mjs")]
     files = [project / f"example-{number}.ts" for number in range(len(examples))]
     for file, code in zip(files, examples, strict=True):
         whole = code if code.startswith(("import", "//")) else f"{start}{{\n{code}}}\n"

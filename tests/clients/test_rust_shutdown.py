@@ -40,7 +40,7 @@ def build(code: str, folder: Path) -> Command:
 
 @pytest.fixture
 def guide() -> Guide:
-    return Guide("rust.md", build, ".close()", ".close_after(std::time::Duration::ZERO)")
+    return Guide("rust/shutdown.rs", build, ".close()", ".close_after(std::time::Duration::ZERO)")
 
 
 test_a_deployment_repeats_no_job = test_deployments.test_a_deployment_repeats_no_job

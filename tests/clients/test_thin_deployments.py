@@ -51,8 +51,10 @@ def node(code: str, folder: Path) -> Command:
 
 JAVA_ABRUPT_CLOSE = "() -> hf.closeAfter(java.time.Duration.ZERO)"
 GUIDES = {
-    "java": Guide("java.md", java, "hf::close", JAVA_ABRUPT_CLOSE, exit_code=JAVA_EXIT_CODE),
-    "node": Guide("node.md", node, ".close()", ".close({ drainMs: 0 })"),
+    "java": Guide(
+        "java/Service.java", java, "hf::close", JAVA_ABRUPT_CLOSE, exit_code=JAVA_EXIT_CODE
+    ),
+    "node": Guide("node/shutdown.mjs", node, ".close()", ".close({ drainMs: 0 })"),
 }
 
 
