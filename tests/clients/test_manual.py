@@ -19,8 +19,8 @@ from inbox import eventually
 PAGES = [ROOT / "README.md", *ROOT.glob("clients/*/README.md"), *ROOT.glob("docs/guide/*.md")]
 # Such an example runs for ever, so its `work` ends the process.
 ENDLESS = re.compile(r"\.(lead|observe|shards|watch|view)\(", re.I)
-# test_frameworks.py, test_recipes.py and test_fenced_leader.py run these.
-RUN_ELSEWHERE = re.compile(r"django|psycopg|RAISE_FENCE")
+# test_frameworks.py and test_fenced_leader.py run these.
+RUN_ELSEWHERE = re.compile(r"django|RAISE_FENCE")
 EXAMPLES = ROOT / "docs/examples"
 TUTORIAL = ROOT / "docs/guide/tutorial.md"
 SOURCE = {"PYTHONPATH": str(ROOT / "clients/python/src")}
@@ -50,9 +50,6 @@ def run(cluster: Cluster, folder: Path, *command: str | Path, **variables: str) 
 def test_python(single: Cluster, tmp_path: Path) -> None:
     for code in blocks("python"):
         if RUN_ELSEWHERE.search(code):
-            continue
-        if ".once(" in code and re.search("celery|fastapi", code):
-            # test_recipes.py runs these in their frameworks.
             continue
         work = "os._exit(0)" if ENDLESS.search(code) else "None"
         start = f"import asyncio, os, holdfast_client.aio\nwork = lambda *_: {work}\n"

@@ -28,7 +28,7 @@ from cluster import DEFAULT_TIMEOUTS, Cluster, await_listener, free_port, urlope
 from drivers import PROGRAM, ROOT
 from inbox import PATIENCE, now
 from postgres import postgres, query
-from test_manual import SOURCE
+from test_manual import SOURCE, example
 
 # Seconds. The manual promises this outage.
 OUTAGE = 30
@@ -44,15 +44,14 @@ SCHEDULERS = {
     "kubernetes": "deploy/jobs/cronjob.yaml",
 }
 
-PYTHON = """
-import os, socket, holdfast_client
+JOBS = """
+import os, socket
 def work(*arguments):
     with socket.create_connection(("127.0.0.1", int(os.environ["WORK_PORT"]))) as test:
         test.sendall(f"{os.getpid()} {arguments[-1]}\\n".encode())
         assert not test.recv(1)
 def charge(number, *, idempotency_key):
     work(idempotency_key)
-RECIPE
 """
 
 # Waits for the end of a call, and returns whether it has succeeded.
@@ -93,8 +92,14 @@ class Recipe:
 
     def _build(self, heading: str) -> list[Any]:
         section = (ROOT / "docs/guide/recipes.md").read_text().split(f"## {heading}\n")[1]
-        (code,) = re.findall("```python\n(.*?)```", section.split("\n## ")[0], re.S)
-        (self.folder / "app.py").write_text(PYTHON.replace("RECIPE", code))
+        section = section.split("\n## ")[0]
+        if link := re.search(r"\(\.\./examples/(.*?)\)", section):
+            program = example(link[1])
+        else:
+            (code,) = re.findall("```python\n(.*?)```", section, re.S)
+            program = f"import holdfast_client\nfrom jobs import work\n{code}"
+        (self.folder / "app.py").write_text(program)
+        (self.folder / "jobs.py").write_text(JOBS)
         return [sys.executable, "-m", "app"]
 
     def spawn(self, *command: Any, **variables: str) -> Any:
@@ -174,7 +179,7 @@ class Scheduled(Recipe):
 
     def _build(self, scheduler: str) -> list[Any]:
         code = (ROOT / SCHEDULERS[scheduler]).read_text()
-        job = PYTHON.replace("RECIPE", 'work(os.environ["HOLDFAST_ONCE_ID"])')
+        job = JOBS + 'work(os.environ["HOLDFAST_ONCE_ID"])\n'
         # All calls must be in one period.
         date = f'#!/bin/sh\ncat "$0.first" 2>&- || /bin/date "$@" | tee {self.folder}/date.first'
         for name, text in {"job": f"#!{sys.executable}{job}", "date": date, "env": ""}.items():
