@@ -109,6 +109,7 @@ faults() {
 stage_lint() {
     needs cc rustfmt clippy
     cargo fmt --all --check
+    rustfmt --edition 2024 --check docs/examples/rust/*.rs
     .ci/test-run
     if has "the lints of scripts" shellcheck; then
         local -a scripts=(.ci/{run,test-run,*.sh,as-stranger,etcd,java,node,platforms,released,unpack-debian} benches/install deploy/kubernetes/generate clients/http/with-lock.sh)
