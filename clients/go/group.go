@@ -8,7 +8,7 @@ import (
 	"errors"
 	"iter"
 	"log/slog"
-	"maps"
+	"math"
 	"slices"
 	"strconv"
 	"sync"
@@ -59,7 +59,7 @@ func (g Group) Join(ctx context.Context) iter.Seq2[[]string, error] {
 				if slices.Equal(members, last) {
 					return true
 				}
-				last = members
+				last = append(last[:0], members...)
 				if wanted = yield(slices.Clone(members), nil); !wanted {
 					cancel()
 				}
@@ -72,41 +72,40 @@ func (g Group) Join(ctx context.Context) iter.Seq2[[]string, error] {
 	}
 }
 
-// watch reports the members until ctx ends, which it must have when changed returns false.
+// watch reports the members until ctx ends, which it must have when changed returns false. That must not keep its
+// argument.
 func (g Group) watch(ctx context.Context, changed func(members []string) bool) error {
 	c, own := g.membership.client, g.membership.wants[0]
 	return c.follow(ctx, func(ctx context.Context, generation int) (mismatch error) {
-		byKey := map[string]wire.Place{}
+		var holders wire.Holders
 		err := c.cluster.Stream(ctx, generation, wire.WatchMethod, wire.EncodeWatchOfHolders(own.Name), func(message []byte) bool {
-			hasNews, err := wire.UpdateHolders(byKey, message)
+			hasNews, err := holders.Update(message)
 			if err != nil || !hasNews {
 				return err == nil
 			}
-			holders := slices.Collect(maps.Values(byKey))
-			var senior wire.Place
-			for _, place := range holders {
-				if place.Weight > 1 && (senior.Token == 0 || place.Token < senior.Token) {
-					senior = place
-				}
+			if own.Weight > 1 {
+				mismatch = g.checkCount(holders.ByKey)
 			}
-			if own.Weight > 1 && senior.Token != 0 && senior.Weight != own.Weight {
-				const text = "the member %q of the group %q has %d shards, not %d: stop all members to change that"
-				mismatch = invalid(text, senior.Value, g.name, senior.Weight-1, own.Weight-1)
-			}
-			return mismatch == nil && changed(memberIDs(holders))
+			return mismatch == nil && changed(holders.Values)
 		})
 		return cmp.Or(mismatch, err)
 	})
 }
 
-func memberIDs(holders []wire.Place) (ids []string) {
-	for _, holder := range holders {
-		if holder.Value != "" {
-			ids = append(ids, holder.Value)
+// checkCount fails if the oldest member with shards has another number of them.
+func (g Group) checkCount(holders map[string]wire.Place) error {
+	own := g.membership.wants[0]
+	senior := wire.Place{Token: math.MaxInt64, Weight: own.Weight}
+	for _, place := range holders {
+		if place.Weight > 1 && place.Token < senior.Token {
+			senior = place
 		}
 	}
-	slices.Sort(ids)
-	return slices.Compact(ids)
+	if senior.Weight == own.Weight {
+		return nil
+	}
+	const text = "the member %q of the group %q has %d shards, not %d: stop all members to change that"
+	return invalid(text, senior.Value, g.name, senior.Weight-1, own.Weight-1)
 }
 
 // Shards joins the group, and shares the shards 0 to count - 1 with its other members, which must use the same count.

@@ -64,7 +64,9 @@ func (c *Client) Queue(ctx context.Context, name string) (Queue, error) {
 // Members returns the sorted ids of a group's members, without joining it.
 func (c *Client) Members(ctx context.Context, group string) ([]string, error) {
 	lock, err := c.readLock(ctx, group+"/members")
-	return memberIDs(lock.Holders), err
+	var holders wire.Holders
+	holders.Add(lock.Holders)
+	return holders.Values, err
 }
 
 func (c *Client) readLock(ctx context.Context, name string) (wire.Lock, error) {

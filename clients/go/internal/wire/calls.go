@@ -1,5 +1,7 @@
 package wire
 
+import "slices"
+
 // The paths of the calls other than Session.
 const (
 	WatchMethod         = "/holdfast.v1.Locks/Watch"
@@ -39,21 +41,55 @@ func (d decoder) places(number uint64) (places []Place) {
 	return places
 }
 
-// UpdateHolders applies a WatchResponse to the holders of a shared lock, by their keys. It reports whether that had news.
-func UpdateHolders(holders map[string]Place, data []byte) (hasNews bool, err error) {
+// Holders are those of a shared lock. A change sorts nothing, because each member of a group receives each change.
+type Holders struct {
+	ByKey map[string]Place
+	// Values has their distinct values in order, except the empty one, and counts how many holders have each.
+	Values []string
+	counts map[string]int
+}
+
+// Update applies a WatchResponse, and reports whether that had news.
+func (h *Holders) Update(data []byte) (hasNews bool, err error) {
 	response := decode(data)
 	joined, left := response.places(4), response.places(5)
 	if response.has(2) {
-		clear(holders)
-		joined = response.message(2).places(6)
+		*h, joined = Holders{}, response.message(2).places(6)
 	}
 	for _, place := range left {
-		delete(holders, place.Key)
+		h.remove(place.Key)
 	}
-	for _, place := range joined {
-		holders[place.Key] = place
-	}
+	h.Add(joined)
 	return response.has(2) || len(joined)+len(left) > 0, *response.err
+}
+
+// Add replaces the holders that have the same keys.
+func (h *Holders) Add(places []Place) {
+	if h.ByKey == nil {
+		h.ByKey, h.counts = map[string]Place{}, map[string]int{}
+	}
+	for _, place := range places {
+		h.remove(place.Key)
+		h.ByKey[place.Key] = place
+		h.counts[place.Value]++
+		if at, found := slices.BinarySearch(h.Values, place.Value); !found && place.Value != "" {
+			h.Values = slices.Insert(h.Values, at, place.Value)
+		}
+	}
+}
+
+func (h *Holders) remove(key string) {
+	place, holds := h.ByKey[key]
+	if !holds {
+		return
+	}
+	delete(h.ByKey, key)
+	if h.counts[place.Value]--; h.counts[place.Value] == 0 {
+		delete(h.counts, place.Value)
+		if at, found := slices.BinarySearch(h.Values, place.Value); found {
+			h.Values = slices.Delete(h.Values, at, at+1)
+		}
+	}
 }
 
 // A Lock is the queue of a name.

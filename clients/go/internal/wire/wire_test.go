@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"os"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -133,4 +134,31 @@ func FuzzNoBytesMakeADecoderPanic(f *testing.F) {
 		DecodeObserve(data)
 		DecodeGet(data)
 	})
+}
+
+func TestHoldersKeepTheirDistinctValuesInOrder(t *testing.T) {
+	place := func(key, value string) encoder { return encoder{}.string(2, key).string(19, value) }
+	joined := func(key, value string) encoder { return encoder{}.message(4, place(key, value)) }
+	left := func(key string) encoder { return encoder{}.message(5, place(key, "")) }
+	var holders Holders
+	for i, step := range []struct {
+		response encoder
+		values   []string
+	}{
+		{left("unknown"), nil},
+		{joined("1", "b"), []string{"b"}},
+		{joined("2", "a"), []string{"a", "b"}},
+		{joined("3", "a"), []string{"a", "b"}},
+		{joined("4", ""), []string{"a", "b"}},
+		{left("2"), []string{"a", "b"}},
+		{joined("3", "c"), []string{"b", "c"}},
+		{left("4"), []string{"b", "c"}},
+		{left("1"), []string{"c"}},
+		{encoder{}.message(2, encoder{}.message(6, place("5", "d"))), []string{"d"}},
+	} {
+		hasNews, err := holders.Update(step.response)
+		if !hasNews || err != nil || !slices.Equal(holders.Values, step.values) {
+			t.Fatalf("step %d: %q, %v, %v", i, holders.Values, hasNews, err)
+		}
+	}
 }
