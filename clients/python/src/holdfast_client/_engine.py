@@ -379,6 +379,7 @@ class Engine:
             self._tasks[job] = Task(self.calls.loop, self._perform(job))
         else:
             self._waiting_jobs[job] = self.calls.loop.time() + self.settings.timeout
+            self._start_jobs()
 
     def _withdraw_job(self, job: Job[Any]) -> None:
         self.pending.pop(job.handle, None)

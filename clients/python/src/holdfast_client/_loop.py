@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 from ._waiting import Changes, native, start_native_thread
 
@@ -235,15 +235,23 @@ class Loop:
     async def sleep(self, seconds: float) -> None:
         await self.until(Changes(), bool, seconds)
 
-    async def within(self, seconds: float, routine: Routine[T], late: Exception) -> T:
+    @types.coroutine
+    def within(
+        self, seconds: float, routine: Routine[T], late: Exception
+    ) -> Generator[float, None, T]:
         """Returns the result of `routine`, or cancels it after `seconds` and raises `late`."""
-        task = Task(self, routine)
+        due = self.time() + seconds
         try:
-            if await self.until(task.ended, task.is_done, seconds):
-                return task.result()
-            raise late
+            # The routine runs first, because a response that has arrived counts even if it is late.
+            while True:
+                wakes_at = routine.send(None)
+                if self.time() >= due:
+                    raise late
+                yield min(wakes_at, due)
+        except StopIteration as stop:
+            return cast(T, stop.value)
         finally:
-            task.cancel()
+            routine.close()
 
     async def delegate(self, other: "Loop", run: Callable[[], Routine[T]]) -> T:
         """Runs a coroutine in the `other` loop. It cannot be cancelled, so it needs a time limit.

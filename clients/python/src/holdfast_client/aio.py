@@ -721,21 +721,25 @@ async def _run(job: Job[T]) -> T:
 
 async def _wait(changes: Changes, is_ready: Callable[[], bool], timeout: float = inf) -> None:
     """Waits until `is_ready()`, or for `timeout` seconds."""
-    loop, woken = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
-    listener = partial(_call_soon, loop, woken.set)
-    try:
-        changes.listeners.add(listener)
-        while not is_ready() and loop.time() < deadline:
-            timer = loop.call_at(deadline, woken.set) if deadline < inf else None
-            try:
-                await woken.wait()
-            finally:
-                woken.clear()
-                if timer:
-                    timer.cancel()
-    finally:
-        changes.listeners.discard(listener)
+    while not is_ready() and loop.time() < deadline:
+        woken = loop.create_future()
+        listener = partial(_call_soon, loop, _wake, woken)
+        timer = loop.call_at(deadline, _wake, woken) if deadline < inf else None
+        try:
+            changes.listeners.add(listener)
+            if not is_ready():
+                await woken
+        finally:
+            changes.listeners.discard(listener)
+            if timer:
+                timer.cancel()
+
+
+def _wake(woken: asyncio.Future[None]) -> None:
+    if not woken.done():
+        woken.set_result(None)
 
 
 async def _wait_and_yield(changes: Changes, is_ready: Callable[[], bool]) -> None:
@@ -744,14 +748,14 @@ async def _wait_and_yield(changes: Changes, is_ready: Callable[[], bool]) -> Non
     await _wait(changes, is_ready)
 
 
-def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args: object) -> None:
     # Each wake gives up the GIL, so one for each of many tasks would delay the next renewal.
     if engine_loop := _loop.running():
-        engine_loop.batch(loop.call_soon_threadsafe, callback)
+        engine_loop.batch(loop.call_soon_threadsafe, partial(call, *args))
         return
     # A closed loop has no task left to wake.
     with suppress(RuntimeError):
-        loop.call_soon_threadsafe(callback)
+        loop.call_soon_threadsafe(call, *args)
 
 
 def _current_task() -> asyncio.Task[Any]:
