@@ -8,6 +8,7 @@ import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import TypeVar
 
 from . import _codec
@@ -63,6 +64,7 @@ class Calls:
         A write is not repeated after doubt, because its first attempt could still apply.
         """
         settings, in_doubt, task = self.route.settings, False, self.loop.current
+        patience = inf if writes else settings.patience
 
         async def attempt(connection: Connection, metadata: Metadata) -> M:
             nonlocal in_doubt
@@ -71,7 +73,6 @@ class Calls:
                 in_doubt = stream.writes = writes
                 self.writers.update([task] * writes)
                 try:
-                    patience = settings.timeout if writes else settings.patience
                     answer = await stream.exchange(request, kind, patience)
                 except errors.NotApplied:
                     in_doubt = False
@@ -95,7 +96,7 @@ class Calls:
             raise errors.Unavailable(why) from None
 
     async def stream(
-        self, method: str, request: object, receive: Callable[[bytes], Awaitable[None]]
+        self, method: str, request: object, receive: Callable[[_codec.Buffer], Awaitable[None]]
     ) -> None:
         """Passes the messages of one stream to `receive`, with the empty heartbeats.
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hint
 from ._errors import Unavailable
 
 M = TypeVar("M")
+Buffer = bytes | bytearray | memoryview
 
 _VARINT, _FIXED64, _SIZED, _FIXED32 = 0, 1, 2, 5
 _MASK = 2**64 - 1
@@ -49,10 +50,10 @@ def encode(message: object) -> bytes:
     return b"".join(parts)
 
 
-def decode(kind: type[M], data: bytes) -> M:
+def decode(kind: type[M], data: Buffer) -> M:
     """Returns the message in `data`, or raises `DecodeError`."""
     key: type = kind
-    return kind(**_read(_fields(key), data, 0, len(data)))
+    return kind(**_read(_fields(key), memoryview(data), 0, len(data)))
 
 
 def encode_oneof(kinds: tuple[type, ...], message: object) -> bytes:
@@ -60,21 +61,24 @@ def encode_oneof(kinds: tuple[type, ...], message: object) -> bytes:
     return b"".join(_sized(kinds.index(type(message)) + 1, encode(message)))
 
 
-def decode_oneof(kinds: tuple[type[M], ...], data: bytes) -> M | None:
+def decode_oneof(kinds: tuple[type[M], ...], data: Buffer) -> M | None:
     """Returns the content of such a message, or None for another kind."""
     key: tuple[type, ...] = kinds
-    return next(iter(_read(_oneof_fields(key), data, 0, len(data)).values()), None)
+    return next(iter(_read(_oneof_fields(key), memoryview(data), 0, len(data)).values()), None)
 
 
-def _read(fields: dict[int, _Field], data: bytes, at: int, end: int) -> dict[str, Any]:
-    """Returns the fields between two offsets. Slices would copy a large value at each level."""
+def _read(fields: dict[int, _Field], data: memoryview, at: int, end: int) -> dict[str, Any]:
+    """Returns the fields between two offsets. That costs less than a slice for each level."""
     values: dict[str, Any] = {}
     lists: dict[str, list[object]] = {}
     while at < end:
-        tag, at = _read_varint(data, at)
+        # Most tags and numbers have one byte, and a call for each would double the time.
+        tag, at = (data[at], at + 1) if data[at] < 0x80 else _read_varint(data, at)
         wire_type = tag & 7
         if wire_type in (_VARINT, _SIZED):
-            raw, start = _read_varint(data, at)
+            raw, start = (
+                (data[at], at + 1) if at < end and data[at] < 0x80 else _read_varint(data, at)
+            )
             at = start + raw if wire_type else start
         elif wire_type in (_FIXED64, _FIXED32):
             start, at = at, at + (8 if wire_type == _FIXED64 else 4)
@@ -90,9 +94,9 @@ def _read(fields: dict[int, _Field], data: bytes, at: int, end: int) -> dict[str
         if wire_type == _VARINT:
             values[name] = kind(raw - 2**64 if raw >> 63 else raw)
         elif kind is bytes:
-            values[name] = data[start:at]
+            values[name] = data[start:at].tobytes()
         elif kind is str:
-            values[name] = data[start:at].decode(errors="replace")
+            values[name] = str(data[start:at], "utf-8", "replace")
         elif repeated:
             lists.setdefault(name, []).append(kind(**_read(_fields(kind), data, start, at)))
         else:
@@ -134,9 +138,7 @@ def _varint(value: int) -> bytes:
     return bytes(out)
 
 
-def _read_varint(data: bytes, start: int) -> tuple[int, int]:
-    if start < len(data) and data[start] < 0x80:
-        return data[start], start + 1
+def _read_varint(data: memoryview, start: int) -> tuple[int, int]:
     value = shift = 0
     for byte in data[start : start + 10]:
         value |= (byte & 0x7F) << shift

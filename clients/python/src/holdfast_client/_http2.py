@@ -18,6 +18,7 @@ import hpack
 
 from . import _codec, _status
 from . import _errors as errors
+from ._codec import Buffer
 from ._dial import Address
 from ._errors import HoldfastError
 from ._loop import Loop
@@ -122,7 +123,7 @@ class Connection:
         stream = self.streams[id] = Stream(self, id)
         return stream
 
-    def put(self, kind: int, flags: int, id: int, payload: bytes | bytearray) -> None:
+    def put(self, kind: int, flags: int, id: int, payload: Buffer) -> None:
         """Appends a frame to the next write."""
         self._unsent += _HEAD.pack(len(payload) << 8 | kind, flags, id)
         self._unsent += payload
@@ -190,7 +191,8 @@ class Connection:
                 raise OSError("the connection was closed")
             self.heard_at = self.loop.time()
             self._received += data
-            del self._received[: self._read_frames(self._received)]
+            if size := self._read_frames(self._received):
+                self._received = self._received[size:]
         except _WOULD_BLOCK:
             pass
         except (OSError, ValueError, struct.error, hpack.HPACKError) as error:
@@ -209,10 +211,12 @@ class Connection:
                     stream.note_news()
                 break
             at = start + length
-            self._handle(length_and_kind & 0xFF, flags, id & _LAST_ID, received[start:at])
+            self._handle(
+                length_and_kind & 0xFF, flags, id & _LAST_ID, memoryview(received)[start:at]
+            )
         return at
 
-    def _handle(self, kind: int, flags: int, id: int, payload: bytearray) -> None:
+    def _handle(self, kind: int, flags: int, id: int, payload: memoryview) -> None:
         stream = self.streams.get(id)
         if kind in (_HEADERS, _CONTINUATION) or self._headers:
             self._read_headers(kind, flags, id, payload)
@@ -241,7 +245,7 @@ class Connection:
                 if stream.id > last_served:
                     stream.end(errors.Spent("the connection takes no more calls"))
 
-    def _read_headers(self, kind: int, flags: int, id: int, payload: bytearray) -> None:
+    def _read_headers(self, kind: int, flags: int, id: int, payload: memoryview) -> None:
         if kind == _HEADERS and not self._headers:
             first_flags, block = (
                 flags,
@@ -283,7 +287,7 @@ class Stream:
         #: How many bytes the member still accepts, beyond the first window of its settings.
         self.window = 0
         self._unsent, self._received = bytearray(), bytearray()
-        self._messages: deque[bytes] = deque()
+        self._messages: deque[Buffer] = deque()
         self._unacknowledged = 0
         self._is_last = self._has_ended = self._has_news = False
         #: Whether the member has ended its half, and whether it has reset both.
@@ -337,7 +341,7 @@ class Stream:
         if self._has_ended:
             raise self._error or errors.Unavailable("the stream has ended")
 
-    async def next(self, patience: float = inf) -> bytes:
+    async def next(self, patience: float = inf) -> Buffer:
         """Returns the next message. Raises `Silent` after `patience` seconds without a byte."""
         connection = self._connection
         while not self._messages:
@@ -387,7 +391,7 @@ class Stream:
             self.end(errors.Spent("the connection takes no more calls"))
         self.end(errors.Unavailable("the stream was reset"))
 
-    def receive_data(self, flags: int, payload: bytearray) -> None:
+    def receive_data(self, flags: int, payload: memoryview) -> None:
         if self._has_ended:
             return
         if not self.metadata:
@@ -401,8 +405,15 @@ class Stream:
                 self.end(errors.TooLarge(f"a response has more than {_LARGEST_ANSWER_BYTES} bytes"))
             if len(received) < size:
                 break
-            self._messages.append(bytes(memoryview(received)[_MESSAGE_HEAD_BYTES:size]))
-            del received[:size]
+            # Each copy of a large message would need fresh memory, which costs more than the copy.
+            if len(received) == size:
+                message, received = received, bytearray()
+            else:
+                message = received[:size]
+                del received[:size]
+            del message[:_MESSAGE_HEAD_BYTES]
+            self._messages.append(message)
+        self._received = received
         self.note_news()
         if flags & _END_STREAM:
             self._end_with_status(flags)
@@ -416,7 +427,7 @@ class Stream:
         self.changes.notify()
 
 
-def _unpadded(flags: int, payload: bytearray) -> bytearray:
+def _unpadded(flags: int, payload: memoryview) -> memoryview:
     if not flags & _PADDED:
         return payload
     if not payload or payload[0] >= len(payload):

@@ -83,7 +83,7 @@ class Leaders(Job[None]):
         request = pb.ObserveRequest(self._name, self._revision)
         await calls.stream("/holdfast.v1.Elections/Observe", request, self._receive)
 
-    async def _receive(self, data: bytes) -> None:
+    async def _receive(self, data: _codec.Buffer) -> None:
         answer = _codec.decode(pb.ObserveResponse, data)
         leader = answer.leader or answer.updated
         if leader is None and answer.vacant is None:
@@ -115,7 +115,7 @@ class Members(Job[None]):
     async def _follow(self) -> None:
         holders: dict[bytes, pb.Place] = {}
 
-        async def receive(data: bytes) -> None:
+        async def receive(data: _codec.Buffer) -> None:
             answer = _codec.decode(pb.WatchResponse, data)
             if not (answer.lock or answer.synced or answer.joined or answer.left):
                 return

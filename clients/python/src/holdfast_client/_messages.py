@@ -394,6 +394,6 @@ def encode_request(request: Request) -> bytes:
     return _codec.encode_oneof(_REQUESTS, request)
 
 
-def decode_response(data: bytes) -> Response | None:
+def decode_response(data: _codec.Buffer) -> Response | None:
     """Returns the content of a SessionResponse, or None for a kind that this client ignores."""
     return _codec.decode_oneof(_RESPONSES, data)

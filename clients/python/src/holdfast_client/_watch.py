@@ -98,7 +98,7 @@ class Feed(Job[None]):
             except (errors.Compacted, errors.TooLarge):
                 self._revision = 0
 
-    async def _receive(self, data: bytes) -> None:
+    async def _receive(self, data: _codec.Buffer) -> None:
         answer = _codec.decode(pb.KeyWatchResponse, data)
         self._has_read = False
         if answer.canceled:
