@@ -9,7 +9,6 @@ shard two owners. The weight of a membership is its number of shards plus 1.
 import hashlib
 import logging
 import os
-import secrets
 import socket
 from collections.abc import Collection, Iterable
 from functools import partial
@@ -51,7 +50,7 @@ class Membership:
 
     def __init__(self, engine: Engine, group: str, member: str | None, count: int = 0) -> None:
         if member is None:
-            member = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
+            member = f"{socket.gethostname()}:{os.getpid()}:{os.urandom(4).hex()}"
         if len(value := to_name("member", member)) > _LONGEST_MEMBER_BYTES:
             raise InvalidArgument(f"member must have at most {_LONGEST_MEMBER_BYTES} bytes")
         self.group, self.member = to_text(to_name("group", group)), to_text(value)

@@ -4,11 +4,11 @@ A client has one engine for each scope. So a test starts with a new session and 
 and the client continues with its own cluster afterwards.
 """
 
+import os
 from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import NamedTuple
-from uuid import UUID, uuid4
 
 from ._engine import Engine
 from ._errors import InvalidArgument
@@ -23,7 +23,7 @@ class Redirect:
     replaced: str
     #: Whether it grants no exemptions.
     is_strict: bool = False
-    id: UUID = field(default_factory=uuid4)
+    id: bytes = field(default_factory=lambda: os.urandom(16))
     #: The engines that end with the test.
     engines: list[Engine] = field(default_factory=list)
 
@@ -31,7 +31,7 @@ class Redirect:
 class Exemption(NamedTuple):
     """Lets a client use its endpoints during one redirect: a proxy or cluster of that test."""
 
-    redirect_id: UUID
+    redirect_id: bytes
     #: Whether the client was one of a further member. Its session continues outside the redirect.
     is_apart: bool
 

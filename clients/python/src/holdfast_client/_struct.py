@@ -9,13 +9,16 @@ class Struct:
     """Each subclass is a dataclass, which only the type checker treats as frozen.
 
     A frozen dataclass compiles six methods at each import, and assigns its fields slowly. These
-    compile only `__init__`, and share the rest.
+    compile only `__init__`, for their first instance, and share the rest.
     """
 
     def __init_subclass__(cls) -> None:
         # Without a docstring, `dataclass` would spend as long again on deriving one.
         cls.__doc__ = cls.__doc__ or cls.__name__
-        dataclass(cls, eq=False, repr=False)
+        cls.__match_args__ = tuple(cls.__annotations__)  # type: ignore[attr-defined, misc]
+
+    def __init__(self, *values: object, **named: object) -> None:
+        dataclass(type(self), eq=False, repr=False).__init__(self, *values, **named)
 
     def __eq__(self, other: object) -> bool:
         return type(other) is type(self) and vars(other) == vars(self)
