@@ -25,6 +25,8 @@ const (
 	pageTime = time.Second
 	// A page has at most so many times the keys of the previous one: at first, and after a failure.
 	firstGrowth, cautiousGrowth = 8, 2
+	// The first page has one key. If that is small, the second has so many, to end most listings.
+	secondPageKeys = 128
 	// An error names at most so many keys.
 	maxNamedKeys = 8
 	// maxListings is how often a listing starts again after a compaction.
@@ -193,7 +195,7 @@ func (c *Client) list(ctx context.Context, prefix string) (found []sorted.Pair, 
 	found = []sorted.Pair{}
 	start, end := wire.Span(prefix)
 	_, generation := c.cluster.Home()
-	for limit, growth := 1, firstGrowth; ; {
+	for limit, growth := 1, secondPageKeys; ; {
 		began := time.Now()
 		page, err := c.page(ctx, wire.EncodeRange(start, end, limit, revision))
 		var failure *rpc.Error
@@ -216,6 +218,7 @@ func (c *Client) list(ctx context.Context, prefix string) (found []sorted.Pair, 
 			return found, revision, nil
 		}
 		start, limit = start+"\x00", min(growth*limit, fittingKeys(limit, size, time.Since(began)))
+		growth = min(growth, firstGrowth)
 	}
 }
 

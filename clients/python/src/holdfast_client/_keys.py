@@ -26,6 +26,8 @@ _MOST_PAGE_KEYS, _LEAST_PAGE_BYTES, _MOST_PAGE_BYTES = 10_000, 32 << 10, 2 << 20
 _PAGE_SECONDS = 1.0
 #: A page has at most so many times the keys of the previous one: at first, and after a failure.
 _GROWTH, _CAUTIOUS_GROWTH = 8, 2
+#: The first page has one key. If that is small, the second has so many, to end most listings.
+_SECOND_PAGE_KEYS = 128
 #: How often a listing starts again after a compaction.
 _MOST_LISTINGS = 8
 #: An error names at most so many keys.
@@ -136,7 +138,7 @@ class Keys:
 
     async def _pages(self, start: bytes, end: bytes) -> tuple[int, dict[str, bytes]]:
         found: dict[str, bytes] = {}
-        revision, limit, growth = 0, 1, _GROWTH
+        revision, limit, growth = 0, 1, _SECOND_PAGE_KEYS
         while True:
             began = self._calls.loop.time()
             try:
@@ -153,7 +155,10 @@ class Keys:
             if not page.more or not page.kvs:
                 return revision, found
             size = sum(len(pair.key) + len(pair.value) for pair in page.kvs)
-            limit = min(growth * limit, _fitting_keys(limit, size, took))
+            limit, growth = (
+                min(growth * limit, _fitting_keys(limit, size, took)),
+                min(growth, _GROWTH),
+            )
             start = page.kvs[-1].key + b"\0"
 
     async def publish(self, key: bytes, value: bytes) -> None:
