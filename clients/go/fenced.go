@@ -90,9 +90,7 @@ func (h *Held) call(ctx context.Context, call rpc.Call) ([]byte, http.Header, er
 	}
 	response, metadata, err := s.cluster.Call(ctx, call)
 	if err = fromCall(err); errors.Is(err, ErrStale) {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.step(protocol.Stale{Handle: h.handle})
+		s.lockAndStep(protocol.Stale{Handle: h.handle})
 	}
 	return response, metadata, err
 }

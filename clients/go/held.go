@@ -192,10 +192,7 @@ func (h *Held) Asked() <-chan Ask {
 
 // Progress notifies the [Config.Watchdog] that the work is not stuck.
 func (h *Held) Progress() {
-	s := h.lock.client.session
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.step(protocol.Progress{Handle: h.handle})
+	h.lock.client.session.lockAndStep(protocol.Progress{Handle: h.handle})
 }
 
 // Downgrade turns the exclusive locks of the hold into read locks, with the same token and no writer in between.

@@ -87,13 +87,8 @@ func (c *Client) deletePrefix(ctx context.Context, method, prefix string) (delet
 	if prefix == "" {
 		return 0, invalid("the prefix must not be empty")
 	}
-	_, err = c.published.overwrite(ctx, c.published.keysUnder(prefix), func() (bool, error) {
-		response, err := c.call(ctx, rpc.Call{Method: method, Request: wire.EncodeDeletePrefix(prefix)})
-		if err == nil {
-			deleted, err = wire.DecodeDeletePrefix(response)
-		}
-		return err == nil, err
-	})
+	call := rpc.Call{Method: method, Request: wire.EncodeDeletePrefix(prefix)}
+	deleted, err = c.deleteRange(ctx, c.call, call, c.published.keysUnder(prefix))
 	return deleted, needing(err, "write on the prefix", prefix)
 }
 
@@ -155,14 +150,20 @@ func (c *Client) put(ctx context.Context, via caller, key, value string) error {
 }
 
 func (c *Client) delete(ctx context.Context, via caller, key string) (existed bool, err error) {
-	_, err = c.published.overwrite(ctx, []string{key}, func() (bool, error) {
-		response, err := via(ctx, rpc.Call{Method: wire.DeleteMethod, Request: wire.EncodeDelete(key)})
+	deleted, err := c.deleteRange(ctx, via, rpc.Call{Method: wire.DeleteMethod, Request: wire.EncodeDelete(key)}, []string{key})
+	return deleted > 0, needing(err, "write on the key", key)
+}
+
+// deleteRange ends the publications of these keys.
+func (c *Client) deleteRange(ctx context.Context, via caller, call rpc.Call, keys []string) (deleted int, err error) {
+	_, err = c.published.overwrite(ctx, keys, func() (bool, error) {
+		response, err := via(ctx, call)
 		if err == nil {
-			existed, err = wire.DecodeDelete(response)
+			deleted, err = wire.DecodeDelete(response)
 		}
 		return err == nil, err
 	})
-	return existed, needing(err, "write on the key", key)
+	return deleted, err
 }
 
 func (c *Client) transact(ctx context.Context, via caller, txn Txn) (bool, error) {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"holdfast.invalid/holdfast/internal/protocol"
+	"holdfast.invalid/holdfast/internal/rpc"
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
@@ -202,10 +203,7 @@ func (l Lock) repeat(ctx context.Context, work Work) error {
 				return err
 			}
 		case errors.Is(err, ErrUnavailable), errors.Is(err, errAlarm):
-			select {
-			case <-time.After(overloadPause):
-			case <-ctx.Done():
-			}
+			rpc.Pause(ctx, overloadPause)
 		case !errors.Is(err, ErrLost):
 			return err
 		}

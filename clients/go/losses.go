@@ -113,10 +113,8 @@ func (r *lossReports) takeNext() []wire.LostHold {
 // sendReport logs no failure: the application knows of the loss already.
 func (s *session) sendReport(ctx context.Context, request []byte) bool {
 	for _, pause := range reportPauses {
-		select {
-		case <-ctx.Done():
+		if rpc.Pause(ctx, pause) != nil {
 			return false
-		case <-time.After(pause):
 		}
 		s.mu.Lock()
 		line := s.losses.line

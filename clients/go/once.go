@@ -208,7 +208,7 @@ func (o onceCall) findSuccess(ctx context.Context) (uint32, error) {
 			return 0, err
 		case errors.Is(err, ErrUnavailable) && o.lock.wait == 0:
 			return 0, err
-		case !errors.Is(err, ErrUnavailable), pauseFor(ctx, overloadPause) != nil:
+		case !errors.Is(err, ErrUnavailable), rpc.Pause(ctx, overloadPause) != nil:
 			return 0, nil
 		}
 	}

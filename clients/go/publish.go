@@ -166,7 +166,7 @@ func (p *publications) lease(ctx context.Context) (lease int64, err error) {
 // keepPresent sweeps after each pause, and at once in a new session.
 func (p *publications) keepPresent(ctx context.Context, swept int64) {
 	s := p.client.session
-	for due := time.Now().Add(sweepPause); waitFor(ctx, batchPause); {
+	for due := time.Now().Add(sweepPause); rpc.Pause(ctx, batchPause) == nil; {
 		s.mu.Lock()
 		lease := s.machine.Lease()
 		s.mu.Unlock()
@@ -236,8 +236,7 @@ func (p *publications) check(ctx context.Context, keys []string) error {
 			}
 		}
 	}
-	waitFor(ctx, batchPause)
-	return ctx.Err()
+	return rpc.Pause(ctx, batchPause)
 }
 
 func (p *publications) reconcile(ctx context.Context, keys []string) (wrote bool, err error) {
@@ -349,13 +348,4 @@ func (p *publications) report(err error, attributes ...any) {
 		p.client.session.events.warn("unpublished", "cannot keep a key published", append(attributes, "error", err)...)
 	}
 	p.refusals[err.Error()] = true
-}
-
-// waitFor reports whether the pause has passed before ctx ended.
-func waitFor(ctx context.Context, pause time.Duration) bool {
-	select {
-	case <-time.After(pause):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
 }

@@ -51,7 +51,7 @@ func (r *recorder) start(ctx context.Context, patientUntil time.Duration) error 
 	// After an outage, the start may be confirmed before a renewal is. The work would then be stopped at once.
 	for err == nil && r.held.Valid() && !r.held.lock.client.session.isFresh() {
 		r.held.Progress()
-		err = pauseFor(ctx, overloadPause)
+		err = rpc.Pause(ctx, overloadPause)
 	}
 	ended := cmp.Or(ctx.Err(), r.held.beginWork())
 	if ended != nil && !errors.Is(ended, ErrLost) {
@@ -193,7 +193,7 @@ func (h *Held) reportUnrecorded(cause error) {
 // idle satisfies the watchdog until ctx ends, the deadline has come, or the client has been stopping for afterClose.
 // It may run beside the other methods.
 func (r *recorder) idle(ctx context.Context, deadline, afterClose time.Duration) {
-	for libraryTime() < deadline && pauseFor(ctx, checkInterval) == nil {
+	for libraryTime() < deadline && rpc.Pause(ctx, checkInterval) == nil {
 		r.held.Progress()
 		if r.held.lock.client.stopping.Err() != nil {
 			deadline = min(deadline, deadlineIn(afterClose))
@@ -245,7 +245,7 @@ func (r *recorder) startRenewing(ctx context.Context) (stop func()) {
 	stopped := make(chan struct{})
 	go func() {
 		defer close(stopped)
-		for pauseFor(ctx, r.held.lock.client.session.ttl()) == nil {
+		for rpc.Pause(ctx, r.held.lock.client.session.ttl()) == nil {
 			switch _, err := r.repeat(ctx, wire.RenewMethod, 0); {
 			case ctx.Err() != nil, errors.Is(err, ErrStale):
 				return
@@ -288,13 +288,4 @@ func (r *refusals) nextPause() time.Duration {
 func deadlineIn(length time.Duration) time.Duration {
 	now := libraryTime()
 	return now + min(length, forever-now)
-}
-
-// pauseFor returns the error of ctx, as soon as there is one.
-func pauseFor(ctx context.Context, length time.Duration) error {
-	select {
-	case <-time.After(length):
-	case <-ctx.Done():
-	}
-	return ctx.Err()
 }

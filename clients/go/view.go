@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"holdfast.invalid/holdfast/internal/rpc"
 	"holdfast.invalid/holdfast/internal/sorted"
 )
 
@@ -125,7 +126,7 @@ func (v *View) follow(f *follower) error {
 			return err
 		}
 		f.reportTrouble(err)
-		if !waitFor(v.open, refusedPause) {
+		if rpc.Pause(v.open, refusedPause) != nil {
 			return ErrClosed
 		}
 	}

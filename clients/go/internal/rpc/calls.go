@@ -176,10 +176,14 @@ func (c *Cluster) connection(ctx context.Context) (*conn, *Error) {
 
 // sleep reports whether the pause, less a jitter of up to a quarter, has passed before ctx ended.
 func sleep(ctx context.Context, pause time.Duration) bool {
+	return Pause(ctx, pause-rand.N(pause/4)) == nil
+}
+
+// Pause returns the error of ctx, as soon as there is one.
+func Pause(ctx context.Context, length time.Duration) error {
 	select {
-	case <-time.After(pause - rand.N(pause/4)):
-		return ctx.Err() == nil
+	case <-time.After(length):
 	case <-ctx.Done():
-		return false
 	}
+	return ctx.Err()
 }

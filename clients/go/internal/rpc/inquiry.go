@@ -74,19 +74,14 @@ func (c *Cluster) inquire(i *inquiry) {
 			defer c.mu.Unlock()
 			return round.answers.hasMajority(i.other, i.atHome)
 		})
-		pause := roundPause
 		if !hasPassed {
-			pause = pauseAfterFailure
 			c.mu.Lock()
 			i.hasFailed = true
 			c.mu.Unlock()
-		}
-		select {
-		case <-time.After(pause):
-		case <-i.ctx.Done():
+			Pause(i.ctx, pauseAfterFailure)
 			return
 		}
-		if !hasPassed {
+		if Pause(i.ctx, roundPause) != nil {
 			return
 		}
 	}

@@ -84,12 +84,7 @@ func (c *Cluster) FollowName() {
 		return
 	}
 	var pace lookupPace
-	for hadSeveral := false; ; {
-		select {
-		case <-time.After(lookupInterval):
-		case <-c.closed.Done():
-			return
-		}
+	for hadSeveral := false; Pause(c.closed, lookupInterval) == nil; {
 		hadSeveral = hadSeveral || c.AddressCounts()[0] > 1
 		first := c.member(0)
 		if hadSeveral && pace.isDue(c.known(first)) {

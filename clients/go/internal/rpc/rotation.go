@@ -19,12 +19,7 @@ func (c *Cluster) FollowPasswordFile(afterRead func()) {
 	var reported string
 	for {
 		passwords := c.sessionLogin().login.source()
-		if !passwords.CanChange() {
-			return
-		}
-		select {
-		case <-time.After(readInterval):
-		case <-c.closed.Done():
+		if !passwords.CanChange() || Pause(c.closed, readInterval) != nil {
 			return
 		}
 		passwords.Refresh()

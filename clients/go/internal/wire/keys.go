@@ -25,10 +25,10 @@ func EncodeDelete(key string) []byte {
 	return encoder{}.string(1, key)
 }
 
-// DecodeDelete returns whether a DeleteRangeResponse reports a deleted key.
-func DecodeDelete(data []byte) (bool, error) {
+// DecodeDelete returns the number of keys that a DeleteRangeResponse reports.
+func DecodeDelete(data []byte) (int, error) {
 	response := decode(data)
-	return response.int(2) > 0, *response.err
+	return int(response.int(2)), *response.err
 }
 
 // The values of Compare.target.
@@ -108,12 +108,6 @@ func DecodeReadLeases(data []byte, keys []string, expected int64) (map[string]Se
 func EncodeDeletePrefix(prefix string) []byte {
 	start, end := Span(prefix)
 	return encoder{}.string(1, start).string(2, end)
-}
-
-// DecodeDeletePrefix returns the number of keys that a DeleteRangeResponse reports.
-func DecodeDeletePrefix(data []byte) (int, error) {
-	response := decode(data)
-	return int(response.int(2)), *response.err
 }
 
 // EncodeTxn returns a TxnRequest.

@@ -112,7 +112,7 @@ func TestOtherResponsesOfTheServersCodeAreDecoded(t *testing.T) {
 		{all(DecodeObserve(m["observe_vacant"])), {Observed{Revision: 9}, true, nil}},
 		{all(DecodeGet(m["get_found"])), {"v", true, nil}},
 		{all(DecodeGet(m["get_missing"])), {"", false, nil}},
-		{all(DecodeDelete(m["delete_response"])), {true, nil}},
+		{all(DecodeDelete(m["delete_response"])), {1, nil}},
 		{all(DecodeAuthenticate(m["authenticate_response"])), {"t.1", nil}},
 	} {
 		if !reflect.DeepEqual(pair[0], pair[1]) {
