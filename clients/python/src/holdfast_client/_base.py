@@ -7,7 +7,7 @@ import os
 import string
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, Generic, TypeVar, Unpack
@@ -22,8 +22,7 @@ from ._loop import Routine
 from ._machine import CLOSE_SECONDS, describe
 from ._settings import Options, resolve, seconds, to_bytes, to_name
 from ._steps import Role
-from ._waiting import block
-from ._waits import Wait
+from ._waiting import Steps, Wait, block
 
 T = TypeVar("T")
 
@@ -192,7 +191,7 @@ class BaseClient(KeyJobs, Generic[L]):
     def _connect(self) -> Job[int]:
         return Job(self._engine(), self._engine().session.attached)
 
-    def _close(self, caller: object, drain: float | None) -> Iterator[Wait]:
+    def _close(self, caller: object, drain: float | None) -> Steps:
         """Begins to close. The result yields what to wait for, and raises if work remains."""
         engine = self._engine()
         limit = _DEFAULT_DRAIN_SECONDS if drain is None else seconds("drain", drain)
@@ -203,7 +202,7 @@ class BaseClient(KeyJobs, Generic[L]):
         return _await_close(engine, limit)
 
 
-def _await_close(engine: Engine, drain: float) -> Iterator[Wait]:
+def _await_close(engine: Engine, drain: float) -> Steps:
     yield Wait(engine.stopped.changes, engine.stopped.is_settled, drain)
     limit = engine.grace() + CLOSE_SECONDS
     yield Wait(engine.finished.changes, engine.finished.is_settled, limit)

@@ -94,6 +94,21 @@ class Membership:
         return self.has_ended() or self.view.members != seen
 
 
+class BaseGroup:
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+
+    @property
+    def member(self) -> str:
+        """This member's id."""
+        return self._membership.member
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The sorted ids of the living members, as last reported."""
+        return self._membership.view.members
+
+
 class Sharing:
     """The locks of one member's shards. A worker releases each ticket that `take` returns."""
 

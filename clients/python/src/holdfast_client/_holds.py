@@ -22,7 +22,7 @@ from ._keys import Fences, Keys, Values, transaction
 from ._loop import Routine
 from ._settings import refuse_address, seconds, to_bytes, to_name, to_text, whole
 from ._steps import Role
-from ._waiting import Changes, block
+from ._waiting import Changes, Steps, Wait, block
 
 T = TypeVar("T")
 
@@ -461,20 +461,13 @@ class Guard(KeyJobs):
         # The term in the request is its fence.
         return self._job(lambda _, fences: call(writes=True, fences=lambda: fences()[:0]))
 
-    def _receipt(self) -> Pending:
-        """Returns what is resolved when the cluster has released the hold. Withdraw it then."""
+    def _await_release(self, timeout: float | None = None) -> Steps:
         if not self._ticket.has_left():
             raise RuntimeError("the lock is not released yet: leave its block first")
-        receipt = Pending(self._ticket.engine)
-        receipt.engine.submit(receipt, steps.Receipt(self._ticket.handle, receipt.handle))
-        return receipt
+        late = "the release is not confirmed yet; the client keeps trying"
+        return self._confirm(partial(steps.Receipt, self._ticket.handle), late, timeout)
 
-    def _check_released(self, receipt: Pending) -> None:
-        if not receipt.is_done:
-            receipt.raise_error()
-            raise errors.Unavailable("the release is not confirmed yet; the client keeps trying")
-
-    def _relax(self, receipt: Pending, name: str | None, limit: int, weight: int) -> None:
+    def _relax(self, name: str | None, limit: int, weight: int) -> Steps:
         self.check()
         name = self.name if name is None else name
         if (place := self.places.get(name)) is None:
@@ -487,12 +480,22 @@ class Guard(KeyJobs):
             )
         # Others may be granted before the answer arrives, so the guard changes first.
         self._ticket.places = {**self.places, name: replace(place, weight=weight, limit=limit)}
-        receipt.engine.submit(receipt, steps.Relax(self._ticket.handle, relaxed, receipt.handle))
+        late = "no response in time: treat the hold as relaxed"
+        return self._confirm(partial(steps.Relax, self._ticket.handle, relaxed), late)
 
-    def _check_relaxed(self, receipt: Pending) -> None:
-        if not receipt.is_done:
-            receipt.raise_error()
-            raise errors.Unavailable("no response in time: treat the hold as relaxed")
+    def _confirm(
+        self, event: Callable[[int], steps.Event], late: str, timeout: float | None = None
+    ) -> Steps:
+        """Submits the event for a receipt, yields the wait for that, and raises its failure."""
+        receipt = Pending(engine := self._ticket.engine)
+        try:
+            engine.submit(receipt, event(receipt.handle))
+            yield Wait(receipt.changes, receipt.is_settled, timeout or engine.settings.timeout)
+            if not receipt.is_done:
+                receipt.raise_error()
+                raise errors.Unavailable(late)
+        finally:
+            engine.withdraw(receipt)
 
     def _has_ask_or_ended(self) -> bool:
         return self.asked is not None or not self.valid

@@ -16,7 +16,7 @@ whenever it has to enter its queues again. Invariants:
   its winner are read.
 """
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import inf
@@ -90,7 +90,7 @@ class _Request:
     #: 0 until the application has the grant.
     token: int = 0
     #: The Relax commands without an answer, in order.
-    relaxing: deque[Relax] = field(default_factory=deque)
+    relaxing: list[Relax] = field(default_factory=list)
 
     @property
     def handle(self) -> int:
@@ -635,7 +635,7 @@ class Machine:
                     self._lose(request, Cause.ASKED)
             case pb.Relaxed() | pb.Refused() if request.relaxing:
                 refusal = refusals.refusal(message) if isinstance(message, pb.Refused) else None
-                self._actions.append(Resolve(request.relaxing.popleft().receipt, refusal))
+                self._actions.append(Resolve(request.relaxing.pop(0).receipt, refusal))
 
     def _deliver_grants(self) -> None:
         if self._now >= self._usable_until():

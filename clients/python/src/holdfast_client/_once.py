@@ -10,7 +10,7 @@ The caller owns the lock, except while the job runs that records a result or tak
 import inspect
 import math
 import threading
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, Self, TypeVar
@@ -23,8 +23,8 @@ from ._holds import Guard, Ticket, is_inside_job, spec, want
 from ._loop import Routine
 from ._recorder import CHECK_SECONDS, PAUSE_SECONDS, Recorder, Refusals
 from ._settings import refuse_address, seconds, to_name, whole
-from ._waiting import Changes
-from ._waits import Wait, await_grant
+from ._waiting import Changes, Steps, Wait
+from ._waits import await_grant
 
 T = TypeVar("T")
 A = TypeVar("A", bound="BaseAttempt")
@@ -143,7 +143,7 @@ class Call(Generic[A]):
         if self._finishing is None or self._is_recorded or self._finishing.is_settled():
             self._leave()
 
-    def begin(self, user: object) -> Iterator[Wait]:
+    def begin(self, user: object) -> Steps:
         """Yields the waits of a thread or task, until it `must_work` or the call is `done`."""
         self.must_work = False
         if self._failure is not None:
@@ -238,7 +238,7 @@ class Call(Generic[A]):
             )
         return Done(self.must_work, self._number, value)
 
-    def _pause_and_leave(self) -> Iterator[Wait]:
+    def _pause_and_leave(self) -> Steps:
         ticket, end = self.attempt._ticket, min(_clock.now() + self._pause, self._deadline)
         ticket.statement, self._finishing = self._statement, None
         self._will_pause = self._is_recorded = False
@@ -272,7 +272,7 @@ class Call(Generic[A]):
             yield Wait(Changes(), bool, PAUSE_SECONDS)
         return None
 
-    def _take_turn(self) -> Iterator[Wait]:
+    def _take_turn(self) -> Steps:
         engine, refusals = self._engine, None
         while True:
             try:
@@ -307,7 +307,7 @@ class Call(Generic[A]):
     def _wait_left(self) -> float:
         return min(max(round(self._deadline - _clock.now(), 3), _LAST_MOMENT_SECONDS), self._wait)
 
-    def _acquire(self, wait: float) -> Iterator[Wait]:
+    def _acquire(self, wait: float) -> Steps:
         ticket = Ticket(self._engine, replace(self._request, wait=wait))
         ticket.statement, ticket.enclosing = self._statement, self._enclosing
         ticket.is_once = ticket.is_starting = True
@@ -315,7 +315,7 @@ class Call(Generic[A]):
         self._ticket = ticket
         yield from await_grant(ticket, is_standby=True)
 
-    def _start(self) -> Iterator[Wait]:
+    def _start(self) -> Steps:
         ticket = self.attempt._ticket
         self._recorder = Recorder(self.attempt, self._terms)
         begin = partial(self._recorder.begin, self._earlier_tokens, self._patient_until)

@@ -6,7 +6,7 @@ import multiprocessing
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial, wraps
 from traceback import walk_stack
@@ -18,14 +18,14 @@ from . import _machine as machine
 from ._base import BaseClient, BaseLock, candidacy, namer
 from ._blocks import Blocks
 from ._engine import Job, Pending
-from ._errors import Busy, Cancelled, Closed, LockLost, StillHeld
-from ._groups import MOST_SHARDS, RESTART_SECONDS, Membership, Sharing
+from ._errors import Busy, Cancelled, Closed, HoldfastError, LockLost, StillHeld
+from ._groups import MOST_SHARDS, RESTART_SECONDS, BaseGroup, Membership, Sharing
 from ._holds import SHARED, Ask, Guard, KeyJobs, Spec, Ticket
 from ._jobs import Leader, Queue
 from ._keys import Values
 from ._settings import Options, seconds, to_bytes, to_name, whole
 from ._view import LOAD_SECONDS, BaseView, Snapshot
-from ._waiting import block
+from ._waiting import Steps, block
 from ._waits import await_grant
 from ._watch import Follower, Update
 
@@ -108,12 +108,7 @@ class Held(Guard, _Keys):
 
         Raises `Unavailable` after the client's `timeout`.
         """
-        receipt = self._receipt()
-        try:
-            block(receipt.changes, receipt.is_settled, receipt.engine.settings.timeout)
-            self._check_released(receipt)
-        finally:
-            receipt.engine.withdraw(receipt)
+        _take(self._await_release())
 
     def proclaim(self, value: str | bytes) -> None:
         """Changes the value that observers see. Only an exclusive holder can. Fenced like `put`."""
@@ -128,25 +123,15 @@ class Held(Guard, _Keys):
 
     def relax(self, limit: int, *, weight: int = 1, name: str | None = None) -> None:
         """Raises the limit or lowers the weight of a hold, which keeps its token."""
-        receipt = Pending(self._ticket.engine)
-        try:
-            self._relax(receipt, name, limit, weight)
-            block(receipt.changes, receipt.is_settled, receipt.engine.settings.timeout)
-            self._check_relaxed(receipt)
-        finally:
-            receipt.engine.withdraw(receipt)
+        _take(self._relax(name, limit, weight))
 
     def _release(self) -> bool:
         was_lost = super()._release()
-        engine = self._ticket.engine
         is_child = os.getpid() != _IMPORTING_PID or multiprocessing.parent_process() is not None
-        if is_child and not engine.is_inherited():
+        if is_child and not self._ticket.engine.is_inherited():
             # Such a process often ends without exit handlers, which would leave the lock held.
-            receipt = self._receipt()
-            try:
-                block(receipt.changes, receipt.is_settled, machine.CLOSE_SECONDS)
-            finally:
-                engine.withdraw(receipt)
+            with suppress(HoldfastError):
+                _take(self._await_release(machine.CLOSE_SECONDS))
         return was_lost
 
 
@@ -225,8 +210,7 @@ class _Cancellable:
         try:
             self._track(ticket)
             ticket.raise_error()
-            for step in await_grant(ticket):
-                block(*step)
+            _take(await_grant(ticket))
             ticket.keeper = ticket.thread
             _blocks.note_acquired(ticket)
             return kind(ticket, client)
@@ -340,13 +324,7 @@ class View(BaseView):
     """
 
     def __enter__(self) -> Self:
-        mirror = self._open()
-        try:
-            block(mirror.changes, mirror.is_answered, self._wait)
-            self._finish_loading(mirror)
-        except BaseException:
-            self.close()
-            raise
+        _take(self._load())
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -370,24 +348,11 @@ class View(BaseView):
         return mirror.snapshot()
 
 
-class Group:
+class Group(BaseGroup):
     """This process as a member of a group; see `Client.group`.
 
     Iterating yields `members` now and after each change, until `cancel()`.
     """
-
-    def __init__(self, membership: Membership) -> None:
-        self._membership = membership
-
-    @property
-    def member(self) -> str:
-        """This member's id."""
-        return self._membership.member
-
-    @property
-    def members(self) -> tuple[str, ...]:
-        """The sorted ids of the living members, as last reported."""
-        return self._membership.view.members
 
     def cancel(self) -> None:
         """Ends the iteration, from another thread or a signal handler."""
@@ -659,8 +624,7 @@ class Client(BaseClient[Lock], _Keys):
         """
         steps = self._close(threading.current_thread(), drain)
         if not self._is_inside_once():
-            for step in steps:
-                block(*step)
+            _take(steps)
 
     def _is_inside_once(self) -> bool:
         # Unlike a flag, the stack is right wherever a signal has interrupted the call.
@@ -694,8 +658,7 @@ def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Opti
 def _make_attempts(call: _once.Call[Attempt], work: Callable[[Attempt], T]) -> _once.Done[T]:
     thread = threading.current_thread()
     while True:
-        for step in call.begin(thread):
-            block(*step)
+        _take(call.begin(thread))
         if not call.must_work:
             return call.done()
         value = None
@@ -717,6 +680,12 @@ def _make_attempts(call: _once.Call[Attempt], work: Callable[[Attempt], T]) -> _
             raise
         if not call.tries_again():
             return call.done(value)
+
+
+def _take(steps: Steps) -> None:
+    with closing(steps):
+        for step in steps:
+            block(*step)
 
 
 def _run(job: Job[T]) -> T:

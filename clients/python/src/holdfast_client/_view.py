@@ -12,7 +12,7 @@ from ._engine import Engine
 from ._redirect import Scope
 from ._settings import seconds, to_bytes, to_text
 from ._sorted import SortedMap
-from ._waiting import block
+from ._waiting import Steps, Wait, block
 from ._watch import STALE_SECONDS, Batch, Feed, NeedsListing
 
 #: The default limit for loading. It outlasts an election, and suffices for megabytes of keys.
@@ -139,23 +139,25 @@ class BaseView:
                 mirror.resolve(errors.Closed("the view is closed"))
                 mirror.engine.withdraw(mirror)
 
-    def _open(self) -> Mirror:
-        """Starts to load, unless the view is following already."""
+    def _load(self) -> Steps:
+        """Starts to load, unless the view is following already. Any failure closes the view."""
         scope = self._client._scope()
         mirror = self._mirrors.get(scope)
         if mirror is None or mirror.error:
             mirror = self._mirrors[scope] = Mirror(self._client._engine(), self._prefix, self._wait)
             self._first, self._is_closed = None, False
             mirror.start()
-        return mirror
-
-    def _finish_loading(self, mirror: Mirror) -> None:
-        mirror.raise_error()
-        if not mirror.is_loaded():
-            what = f"the keys with the prefix {to_text(self._prefix)!r}"
-            why = mirror.trouble or mirror.engine.calls.trouble
-            raise errors.Unavailable(f"{what} were not loaded within {self._wait} s: {why}")
-        self._first = self._client._scope(), mirror
+        try:
+            yield Wait(mirror.changes, mirror.is_answered, self._wait)
+            mirror.raise_error()
+            if not mirror.is_loaded():
+                what = f"the keys with the prefix {to_text(self._prefix)!r}"
+                why = mirror.trouble or mirror.engine.calls.trouble
+                raise errors.Unavailable(f"{what} were not loaded within {self._wait} s: {why}")
+            self._first = self._client._scope(), mirror
+        except BaseException:
+            self.close()
+            raise
 
     def _mirror(self) -> Mirror:
         """Follows the client into a forked child, and to the member of a test."""

@@ -7,11 +7,11 @@ import importlib
 import sys
 import time
 from _queue import Empty, SimpleQueue
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
 #: CPython handles a signal that arrives just before a thread blocks only when it wakes.
 _LONGEST_WAIT_SECONDS = 1.0
@@ -26,6 +26,18 @@ class Changes:
     def notify(self) -> None:
         for listener in self.listeners.copy():
             listener()
+
+
+class Wait(NamedTuple):
+    """What a thread passes to `block`, and a task awaits."""
+
+    changes: Changes
+    is_ready: Callable[[], bool]
+    timeout: float = inf
+
+
+#: Code that threads and tasks share. It is closed if a wait is interrupted.
+Steps = Generator[Wait, None, None]
 
 
 def native(module: str, name: str) -> Any:

@@ -9,10 +9,9 @@ import logging
 import sys
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from math import inf
 from types import FrameType
-from typing import NamedTuple
 
 from . import _clock
 from . import _errors as errors
@@ -23,20 +22,14 @@ from ._machine import describe
 from ._refusals import busy
 from ._settings import to_text
 from ._steps import Role
-from ._waiting import Changes
+from ._waiting import Steps, Wait
 
 _WARNING_SECONDS = 30
 #: The holder is read this long before it is needed, but not in the first half of a wait.
 _LOOKUP_LEAD_SECONDS = 2.0
 
 
-class Wait(NamedTuple):
-    changes: Changes
-    is_ready: Callable[[], bool]
-    timeout: float = inf
-
-
-def await_grant(ticket: Ticket, *, is_standby: bool = False) -> Iterator[Wait]:
+def await_grant(ticket: Ticket, *, is_standby: bool = False) -> Steps:
     """Enters, and yields what to wait for. Raises unless the hold is valid at the end."""
     waiter, limit = _Waiter(ticket), ticket.spec.wait
     steps: list[tuple[float, Callable[[], None]]] = []

@@ -22,7 +22,7 @@ from collections.abc import (
     Generator,
     Sequence,
 )
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import replace
 from functools import partial, wraps
 from math import inf
@@ -33,16 +33,16 @@ from . import _blocks, _jobs, _loop, _once, _returned
 from ._base import BaseClient, BaseLock, candidacy, namer
 from ._blocks import Blocks
 from ._cancellation import was_cancelled_only_for
-from ._engine import Job, Pending
+from ._engine import Job
 from ._errors import Busy, Closed, LockLost, StillHeld
-from ._groups import MOST_SHARDS, RESTART_SECONDS, Membership, Sharing
+from ._groups import MOST_SHARDS, RESTART_SECONDS, BaseGroup, Membership, Sharing
 from ._holds import SHARED, Ask, Guard, KeyJobs, Spec, Ticket
 from ._jobs import Leader, Queue
 from ._keys import Values
 from ._settings import Options, seconds, to_bytes, to_name, whole
 from ._view import LOAD_SECONDS, BaseView, Snapshot
-from ._waiting import Changes
-from ._waits import Wait, await_grant
+from ._waiting import Changes, Steps, Wait
+from ._waits import await_grant
 from ._watch import Follower, Update
 
 __all__ = ["Attempt", "Client", "Connecting", "Group", "Held", "Lock", "Shard", "View", "connect"]
@@ -190,12 +190,7 @@ class Held(Guard, _Keys):
         """
         if self._ticket.is_released:
             await _wait(self._ticket.changes, self._ticket.has_left)
-        receipt = self._receipt()
-        try:
-            await _wait(receipt.changes, receipt.is_settled, receipt.engine.settings.timeout)
-            self._check_released(receipt)
-        finally:
-            receipt.engine.withdraw(receipt)
+        await _take(self._await_release())
 
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `asyncio.to_thread`, but the lock is not released before `function` has returned.
@@ -228,13 +223,7 @@ class Held(Guard, _Keys):
 
     async def relax(self, limit: int, *, weight: int = 1, name: str | None = None) -> None:
         """Raises the limit or lowers the weight of a hold, which keeps its token."""
-        receipt = Pending(self._ticket.engine)
-        try:
-            self._relax(receipt, name, limit, weight)
-            await _wait(receipt.changes, receipt.is_settled, receipt.engine.settings.timeout)
-            self._check_relaxed(receipt)
-        finally:
-            receipt.engine.withdraw(receipt)
+        await _take(self._relax(name, limit, weight))
 
 
 class Shard(Held):
@@ -308,24 +297,11 @@ class Lock(BaseLock):
             return None
 
 
-class Group:
+class Group(BaseGroup):
     """This process as a member of a group; see `Client.group`.
 
     `async for` yields `members` now and after each change.
     """
-
-    def __init__(self, membership: Membership) -> None:
-        self._membership = membership
-
-    @property
-    def member(self) -> str:
-        """This member's id."""
-        return self._membership.member
-
-    @property
-    def members(self) -> tuple[str, ...]:
-        """The sorted ids of the living members, as last reported."""
-        return self._membership.view.members
 
     async def __aiter__(self) -> AsyncIterator[tuple[str, ...]]:
         membership, seen = self._membership, None
@@ -346,13 +322,7 @@ class View(BaseView):
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
-        mirror = self._open()
-        try:
-            await _wait(mirror.changes, mirror.is_answered, self._wait)
-            self._finish_loading(mirror)
-        except BaseException:
-            self.close()
-            raise
+        await _take(self._load())
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -607,8 +577,7 @@ class Client(BaseClient[Lock], _Keys):
         and five seconds. Then it raises `StillHeld`, and the rest happens in the background, as it
         does if this is cancelled.
         """
-        for step in self._close(_current_task(), drain):
-            await _wait(*step)
+        await _take(self._close(_current_task(), drain))
 
 
 class Connecting:
@@ -665,8 +634,7 @@ async def _make_attempts(
             recording = call.finish(None)
 
     while True:
-        for step in call.begin(caller):
-            await _wait(*step)
+        await _take(call.begin(caller))
         if not call.must_work:
             return call.done()
         value = recording = None
@@ -687,8 +655,7 @@ async def _acquire(client: Client, request: Spec) -> Held:
     ticket.enclosing = _blocks.own_holds()
     _blocks.refuse_deadlock(asyncio.current_task(), ticket.engine, request)
     try:
-        for step in await_grant(ticket):
-            await _wait(*step)
+        await _take(await_grant(ticket))
         ticket.keeper = asyncio.current_task()
         _blocks.note_acquired(ticket)
         return Held(ticket, client)
@@ -706,6 +673,12 @@ async def _serve(held: Held, work: Callable[[], Awaitable[T]]) -> list[T]:
         if not held._ticket.only_reports_end(error):
             raise
         return []
+
+
+async def _take(steps: Steps) -> None:
+    with closing(steps):
+        for step in steps:
+            await _wait(*step)
 
 
 async def _run(job: Job[T]) -> T:
