@@ -211,9 +211,8 @@ class Connection:
                     stream.note_news()
                 break
             at = start + length
-            self._handle(
-                length_and_kind & 0xFF, flags, id & _LAST_ID, memoryview(received)[start:at]
-            )
+            payload = memoryview(received)[start:at]
+            self._handle(length_and_kind & 0xFF, flags, id & _LAST_ID, payload)
         return at
 
     def _handle(self, kind: int, flags: int, id: int, payload: memoryview) -> None:
@@ -247,10 +246,8 @@ class Connection:
 
     def _read_headers(self, kind: int, flags: int, id: int, payload: memoryview) -> None:
         if kind == _HEADERS and not self._headers:
-            first_flags, block = (
-                flags,
-                bytes(_unpadded(flags, payload)[5 if flags & _PRIORITY else 0 :]),
-            )
+            priority_bytes = 5 if flags & _PRIORITY else 0
+            first_flags, block = flags, bytes(_unpadded(flags, payload)[priority_bytes:])
         elif kind == _CONTINUATION and self._headers and self._headers[1] == id:
             first_flags, block = self._headers[0], self._headers[2] + payload
         else:
