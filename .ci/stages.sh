@@ -181,7 +181,7 @@ stage_members() {
     SEED=$seed e2e "not ($elsewhere)" --test helpers --test program --bin faults
     HOLDFAST_DIFFERENTIAL_SEED=$seed nextest "$differential" --test semantics
     # Only these modules have tests of commands that take no lock.
-    HOLDFAST_LOCK_CLUSTER=etcd nextest 'test(/^(conventions|listings|saves|usage|users|warnings)::/)' --test commands
+    HOLDFAST_LOCK_CLUSTER=etcd nextest 'test(/^(conventions|saves|usage|users|warnings)::/)' --test commands
 }
 
 stage_clients() {

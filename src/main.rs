@@ -159,19 +159,17 @@ fn is_offline_init(words: &[OsString]) -> bool {
 fn complete(shell: Shell) -> ExitCode {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command_line(), "holdfast", &mut script);
-    match io::stdout().write_all(&script) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => exit_with_error(error),
-    }
+    print(&script)
+}
+
+fn print(text: &[u8]) -> ExitCode {
+    io::stdout().write_all(text).map_or_else(exit_with_error, |()| ExitCode::SUCCESS)
 }
 
 /// Prints the version in the format that scripts expect from `etcd --version`.
 fn print_etcd_version() -> ExitCode {
     let (etcd, own) = (holdfast_etcd_api::version::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
-    match writeln!(io::stdout(), "etcd Version: {etcd}\nHoldfast Version: {own}") {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => exit_with_error(error),
-    }
+    print(format!("etcd Version: {etcd}\nHoldfast Version: {own}\n").as_bytes())
 }
 
 /// How long the allocator keeps unused memory.
@@ -335,8 +333,7 @@ fn hint(command: &[u8], next: Option<&OsString>, error: &clap::Error) -> Option<
 }
 
 fn test_member() -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let ended = runtime.map_err(Into::into).and_then(|runtime| {
+    let ended = cli::runtime(1).map_err(Into::into).and_then(|runtime| {
         let ended = runtime.block_on(server::run_test_member());
         // Dropping it would wait for the next line of input.
         std::mem::forget(runtime);
@@ -374,15 +371,7 @@ fn serve(config: Config) -> ExitCode {
         tracing::warn!("{warning}");
     }
     spawn_memory_thread();
-    let runtime = if config.worker_threads == 1 {
-        tokio::runtime::Builder::new_current_thread().enable_all().build()
-    } else {
-        tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(config.worker_threads)
-            .enable_all()
-            .build()
-    };
-    let runtime = match runtime {
+    let runtime = match cli::runtime(config.worker_threads) {
         Ok(runtime) => runtime,
         Err(error) => return exit_after_log(error),
     };

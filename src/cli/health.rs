@@ -17,10 +17,9 @@ use super::output::{OutputOptions, json_line, print_report};
 use super::status::by_etcd_api;
 use super::table::aligned;
 use super::{duration, notice};
-use crate::cli::client::endpoints::{Endpoints, reason, within};
+use crate::cli::client::endpoints::{Endpoints, reason};
 use crate::cli::client::{Cause, ClientError};
 use holdfast_base::types::text::printable;
-use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_messages::pb::etcdserverpb::{RangeRequest, StatusRequest};
 use holdfast_messages::pb::holdfastpb::HealthRequest;
@@ -111,7 +110,7 @@ fn table(results: &[EndpointHealth]) -> String {
 async fn check_health(member: &Endpoints, limit: Duration) -> Result<Duration, String> {
     let started_at = Instant::now();
     let request = RangeRequest { key: KEY.into(), count_only: true, ..RangeRequest::default() };
-    let result = within(limit, KvClient::new(member.channel()).range(request)).await;
+    let result = member.call_once::<()>(limit, "KV/Range", request).await;
     if let Some(status) = result.err().filter(|status| !is_healthy_rejection(status)) {
         return Err(member.explain(&status).await);
     }

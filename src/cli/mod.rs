@@ -41,6 +41,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use tokio::runtime::{Builder, Runtime};
 
 pub use env_file::load_env_files;
 pub use flags_first::move_flags_behind_command;
@@ -143,9 +144,16 @@ pub fn run(command: Command) -> ExitCode {
     }
 }
 
+/// A runtime with this many threads. If that is 1, it is the caller's.
+pub fn runtime(threads: usize) -> io::Result<Runtime> {
+    let mut builder =
+        if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    builder.worker_threads(threads).enable_all().build()
+}
+
 /// One thread is enough for a client that waits most of the time.
 fn run_single_threaded(command: impl Future<Output = ExitCode>) -> ExitCode {
-    match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    match runtime(1) {
         Ok(runtime) => {
             let code = runtime.block_on(command);
             notice::flush();

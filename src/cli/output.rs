@@ -47,6 +47,12 @@ pub fn print_report(text: &str) {
     _ = io::stdout().write_all(hide(text).as_bytes());
 }
 
+/// Writes to standard output at once.
+pub fn write_out(text: &str) -> io::Result<()> {
+    let mut out = io::stdout();
+    out.write_all(text.as_bytes()).and_then(|()| out.flush())
+}
+
 /// Formats `value` as one line of JSON.
 pub fn json_line(value: &impl Serialize) -> String {
     format!("{}\n", text::json(value))

@@ -19,13 +19,10 @@ use super::output::{OutputOptions, json_line, print_report};
 use super::table::aligned;
 use super::{duration, notice};
 use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::{Endpoints, within};
+use crate::cli::client::endpoints::Endpoints;
 use holdfast_base::types::Release;
-use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
-use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_messages::pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse};
-use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
-use holdfast_messages::pb::holdfastpb::{SupportRequest, SupportResponse};
+use holdfast_messages::pb::etcdserverpb::{MemberListResponse, StatusResponse};
+use holdfast_messages::pb::holdfastpb::SupportResponse;
 use holdfast_state_machine::ClusterVersion;
 
 /// A member that needs longer to answer and to catch up is not ready.
@@ -148,15 +145,9 @@ async fn build_report(members: &[(String, Endpoints)], limit: Duration) -> Repor
 }
 
 async fn fetch_status(member: &Endpoints, limit: Duration) -> Result<MemberStatus, String> {
-    let mut status = MaintenanceClient::new(member.channel());
-    let status = within(limit, status.status(StatusRequest::default())).await;
-    let status = match status {
-        Ok(status) => status.into_inner(),
-        Err(status) => return Err(member.explain(&status).await),
-    };
-    let mut support = UpgradeClient::new(member.channel());
-    let support = match within(limit, support.support(SupportRequest {})).await {
-        Ok(support) => Some(support.into_inner()),
+    let status = member.ask(limit, "Maintenance/Status", ()).await?;
+    let support = match member.call_once(limit, "/holdfast.v1.Upgrade/Support", ()).await {
+        Ok(support) => Some(support),
         Err(status) if status.code() == Code::Unimplemented => None,
         Err(status) => return Err(member.explain(&status).await),
     };
@@ -169,11 +160,10 @@ async fn fetch_member_names(
     limit: Duration,
 ) -> BTreeMap<u64, String> {
     for (_, member) in members {
-        let mut cluster = ClusterClient::new(member.channel());
-        let listed = cluster.member_list(MemberListRequest { linearizable: false });
-        if let Ok(listed) = within(limit, listed).await {
-            let members = listed.into_inner().members.into_iter();
-            return members.map(|member| (member.id, member.name)).collect();
+        if let Ok(MemberListResponse { members, .. }) =
+            member.call_once(limit, "Cluster/MemberList", ()).await
+        {
+            return members.into_iter().map(|member| (member.id, member.name)).collect();
         }
     }
     BTreeMap::new()

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use holdfast_client::internal::{CLUSTER, Channel};
+use holdfast_client::internal::CLUSTER;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Status};
 
 use super::{Error, Result};
 use crate::cli::client::endpoints::{
-    Endpoints, is_retryable, reason, smallest_read, with_leader, within,
+    Endpoints, is_retryable, reason, smallest_read, unary, with_leader, within,
 };
 use crate::cli::client::{Cause, ClientError, RETRY_PAUSE};
 use crate::cli::cluster::ClusterOptions;
@@ -33,7 +33,7 @@ impl Caller {
         Ok(Caller { endpoints })
     }
 
-    /// Calls a `method` that may be repeated: one of etcd's, such as `KV/Range`, or a whole path that begins with a slash.
+    /// Calls a `method` that may be repeated. It is named as for [`unary`].
     pub async fn read<A: Message + Default + 'static>(
         &mut self,
         method: &str,
@@ -79,12 +79,8 @@ impl Caller {
         if self.endpoints.probe().await.is_ok() || self.endpoints.switch_to_healthy().await {
             return self.change(method, message).await;
         }
-        let request = Request::new(message);
-        let call = unary(self.endpoints.channel(), method, request);
-        within(self.endpoints.time_limit(), call)
-            .await
-            .map(Response::into_inner)
-            .map_err(failed_change)
+        let limit = self.endpoints.time_limit();
+        self.endpoints.call_once(limit, method, message).await.map_err(failed_change)
     }
 
     /// Makes a change, if the locks of all `fences` are held. Each one comes with its metadata key.
@@ -169,17 +165,4 @@ fn failed_change(status: Status) -> Error {
         return format!("the change may or may not have been made: {}", reason(&status)).into();
     }
     ClientError::Refused(status).into()
-}
-
-pub(super) async fn unary<Q: Message + 'static, A: Message + Default + 'static>(
-    channel: Channel,
-    method: &str,
-    request: Request<Q>,
-) -> std::result::Result<Response<A>, Status> {
-    let mut client =
-        tonic::client::Grpc::new(channel).max_decoding_message_size(super::keys::MAX_ANSWER_BYTES);
-    client.ready().await.map_err(Status::from_error)?;
-    let package = if method.starts_with('/') { "" } else { "/etcdserverpb." };
-    let path = format!("{package}{method}").parse().expect("a method's name is a path");
-    client.unary(request, path, tonic_prost::ProstCodec::default()).await
 }

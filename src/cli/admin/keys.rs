@@ -17,8 +17,6 @@ use holdfast_messages::pb::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
 
-/// As in etcd's clients.
-pub(super) const MAX_ANSWER_BYTES: usize = i32::MAX as usize;
 /// The most that `--max-request-bytes` can allow.
 const MAX_VALUE_BYTES: u64 = 32 << 20;
 /// The exit code of etcdctl for an unknown choice.
@@ -64,7 +62,7 @@ impl Span {
     }
 }
 
-pub(super) fn with_prefix(prefix: &[u8]) -> (Bytes, Bytes) {
+pub fn with_prefix(prefix: &[u8]) -> (Bytes, Bytes) {
     match KeyRange::prefix(prefix) {
         KeyRange::Span { start, end } => (start, end),
         _ => (Bytes::copy_from_slice(prefix.max(b"\0")), "\0".into()),
@@ -255,7 +253,7 @@ pub(super) async fn del(command: Connected<Del>) -> Result {
     if caution.dry_run {
         let danger =
             if spare_locks { Danger::Harmless } else { Danger::DeletedKeys(key, range_end) };
-        return caution.proceeds(&mut caller, danger).await.map(drop);
+        return caution.check(&mut caller, danger).await;
     }
     let request = DeleteRangeRequest { key, range_end, prev_kv };
     let answer: DeleteRangeResponse = match (force, in_pages || spare_locks) {

@@ -9,13 +9,12 @@ use super::keys::as_in_go;
 use super::members::{Named, all, pick};
 use super::print::line;
 use super::{Caller, Connected, Result, wrong};
-use crate::cli::client::endpoints::{CALL_TIMEOUT, within};
+use crate::cli::client::endpoints::CALL_TIMEOUT;
 use crate::cli::cluster::ClusterOptions;
 use crate::cli::init::{self, Folder, Update};
 use crate::cli::notice;
 use holdfast_messages::pb::etcdserverpb::{self as pb, Member};
-use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_messages::pb::holdfastpb::{MemberOverview, OverviewRequest};
+use holdfast_messages::pb::holdfastpb::{MemberOverview, OverviewResponse};
 use holdfast_server::api::holdfast::monitor::{is_sound_voter, label};
 
 #[derive(Debug, Args)]
@@ -114,9 +113,10 @@ impl Change {
     /// What a member with a quorum sees of all. Empty for etcd, which has no such call.
     async fn overview(&mut self) -> Result<Vec<MemberOverview>> {
         self.caller.find_member().await?;
-        let mut monitor = MonitorClient::new(self.caller.endpoints.channel());
-        match within(CALL_TIMEOUT, monitor.overview(OverviewRequest {})).await {
-            Ok(overview) => Ok(overview.into_inner().members),
+        let overview =
+            self.caller.endpoints.call_once(CALL_TIMEOUT, "/holdfast.v1.Monitor/Overview", ());
+        match overview.await {
+            Ok(OverviewResponse { members, .. }) => Ok(members),
             Err(_) if !self.caller.is_holdfast().await? => Ok(Vec::new()),
             Err(status) => Err(format!(
                 "nothing was changed, because the members could not be checked: {}",

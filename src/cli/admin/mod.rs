@@ -23,6 +23,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 
 use self::caller::Caller;
+pub(super) use self::keys::with_prefix;
 use super::cluster::ClusterOptions;
 use super::notice;
 use crate::cli::client::{Cause, ClientError};
@@ -86,7 +87,7 @@ impl<T: Args> Connected<T> {
     }
 }
 
-/// Why a command has failed.
+/// Why a command ends early. An empty text is not printed.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 struct Error {

@@ -8,13 +8,12 @@ use serde_json::json;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use super::caller::unary;
 use super::danger::{Danger, Risky};
 use super::keys::as_in_go;
 use super::print::{Listing, base64, json_line, line};
 use super::{Caller, Connected, Result, wrong};
 use crate::cli::client::Cause;
-use crate::cli::client::endpoints::{CALL_TIMEOUT, with_leader};
+use crate::cli::client::endpoints::{CALL_TIMEOUT, smallest_read, unary, with_leader};
 use crate::cli::notice;
 use holdfast_etcd_api::lease::READABLE_ONLY;
 use holdfast_messages::pb::etcdserverpb as pb;
@@ -90,9 +89,7 @@ pub(super) async fn lease(action: Lease) -> Result {
         Lease::Revoke(command) => {
             let id = lease_id(&command.own.own.id)?;
             let (Risky { caution, .. }, mut caller) = command.open().await?;
-            if !caution.proceeds(&mut caller, Danger::RevokedLease(id)).await? {
-                return Ok(());
-            }
+            caution.check(&mut caller, Danger::RevokedLease(id)).await?;
             caller.change("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id }).await?;
             line(format!("lease {id:016x} revoked"))
         }
@@ -252,13 +249,9 @@ pub(super) async fn compact(command: Connected<Compact>) -> Result {
     let (Compact { revision, physical }, mut caller) = command.open().await?;
     let revision = match revision.as_str() {
         "now" => {
-            let read = crate::cli::client::endpoints::smallest_read().into_inner();
-            caller
-                .read::<pb::RangeResponse>("KV/Range", read)
-                .await?
-                .header
-                .unwrap_or_default()
-                .revision
+            let read: pb::RangeResponse =
+                caller.read("KV/Range", smallest_read().into_inner()).await?;
+            read.header.unwrap_or_default().revision
         }
         number => number.parse().map_err(|_| wrong("pass a revision, or `now`"))?,
     };

@@ -9,17 +9,20 @@ use futures::{StreamExt, stream};
 use tonic::{Code, Status};
 
 use super::json;
-use super::keys::{MAX_ANSWER_BYTES, Span, as_in_go};
+use super::keys::{Span, as_in_go};
 use super::print::{Form, json_line, line};
 use super::{Caller, Connected, Error, Result};
-use crate::cli::client::endpoints::{CALL_TIMEOUT, Endpoints, is_retryable, with_leader, within};
+use crate::cli::client::endpoints::{
+    CALL_TIMEOUT, Endpoints, MAX_RESPONSE_BYTES, is_retryable, unary, with_leader, within,
+};
 use crate::cli::client::{Cause, ClientError, RETRY_PAUSE};
 use crate::cli::outage;
 use holdfast_messages::pb::WatchResponse;
-use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
 use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_messages::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use holdfast_messages::pb::etcdserverpb::{
+    RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest,
+};
 use holdfast_messages::pb::mvccpb::{Event, KeyValue};
 
 /// The exit code of etcdctl when the cluster ends a watch.
@@ -110,15 +113,13 @@ async fn has_other_history(
     wanted: &WatchCreateRequest,
     last_put: Option<&KeyValue>,
 ) -> Result<bool> {
-    let read = |channel| async move {
-        let request = RangeRequest {
-            key: last_put.map_or(&wanted.key, |put| &put.key).clone(),
-            revision: last_put.map_or(0, |put| put.mod_revision),
-            ..RangeRequest::default()
-        };
-        let mut client = KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
-        client.range(with_leader(request)).await
+    let request = RangeRequest {
+        key: last_put.map_or(&wanted.key, |put| &put.key).clone(),
+        revision: last_put.map_or(0, |put| put.mod_revision),
+        ..RangeRequest::default()
     };
+    let read =
+        |channel| unary::<_, RangeResponse>(channel, "KV/Range", with_leader(request.clone()));
     let found = match endpoints.call_with_retry(endpoints.time_limit(), read).await {
         Err(ClientError::Refused(status))
             if last_put.is_some() && status.code() == Code::OutOfRange =>
@@ -148,7 +149,7 @@ impl Watch {
         let mut request = with_leader(stream::iter([create]).chain(stream::pending()));
         request.metadata_mut().insert("holdfast-heartbeat", "true".parse().expect("it is text"));
         let mut client = WatchClient::new(caller.endpoints.channel())
-            .max_decoding_message_size(MAX_ANSWER_BYTES);
+            .max_decoding_message_size(MAX_RESPONSE_BYTES);
         let mut answers = match within(CALL_TIMEOUT, client.watch(request)).await {
             Ok(answers) => answers.into_inner(),
             Err(status) => return Ok(status),

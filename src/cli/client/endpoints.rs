@@ -4,11 +4,13 @@ use std::error::Error;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use futures::future::join_all;
 use holdfast_client::internal::{Channel, Login, Members, with_default_port};
 pub use holdfast_client::internal::{NO_USER, is_learner_error, is_retryable, root_cause, within};
 use holdfast_common::secrets::has_secret;
 use http::{Request, Uri};
+use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -20,6 +22,9 @@ use holdfast_server::tls::{TlsOptions, speaks_tls};
 
 /// The timeout of a call that does not wait for other clients.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// A name or value may be as large as the cluster's `--max-request-bytes`, so responses can exceed gRPC's default limit of
+/// 4 MiB. This is the limit of etcd's client.
+pub const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 /// The time limit for diagnosing a member.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum of bytes to read from `/health`.
@@ -139,6 +144,39 @@ impl Endpoints {
         with_default_port(self.url(), diagnosis.unwrap_or_else(|| reason(status)))
     }
 
+    /// Calls `method` once at the current member. It is named as for [`unary`].
+    pub async fn call_once<A: Message + Default + 'static>(
+        &self,
+        limit: Duration,
+        method: &str,
+        message: impl Message + 'static,
+    ) -> Result<A, Status> {
+        let call = unary(self.channel(), method, tonic::Request::new(message));
+        within(limit, call).await.map(tonic::Response::into_inner)
+    }
+
+    /// As [`Endpoints::call_once`], with the failure explained for people.
+    pub async fn ask<A: Message + Default + 'static>(
+        &self,
+        limit: Duration,
+        method: &str,
+        message: impl Message + 'static,
+    ) -> Result<A, String> {
+        self.call_once(limit, method, message)
+            .or_else(async |it| Err(self.explain(&it).await))
+            .await
+    }
+
+    /// As [`Endpoints::call_with_retry`] within the time limit, for a `method` that is named as for [`unary`].
+    pub async fn call<A: Message + Default + 'static>(
+        &mut self,
+        method: &str,
+        message: impl Message + Clone + 'static,
+    ) -> Result<A, ClientError> {
+        let call = |channel| unary(channel, method, tonic::Request::new(message.clone()));
+        self.call_with_retry(self.time_limit, call).await
+    }
+
     /// As [`Members::repeat`]. Each attempt has half of `limit`, which leaves time for another member, but at least
     /// [`CALL_TIMEOUT`]. So `call` must not block on other clients.
     ///
@@ -146,15 +184,11 @@ impl Endpoints {
     ///
     /// [`ClientError::Refused`] for the first error that is not retryable; otherwise
     /// [`ClientError::Unreachable`].
-    pub async fn call_with_retry<T, C, F>(
+    pub async fn call_with_retry<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
         &mut self,
         limit: Duration,
-        call: C,
-    ) -> Result<T, ClientError>
-    where
-        C: Fn(Channel) -> F,
-        F: Future<Output = Result<tonic::Response<T>, Status>>,
-    {
+        call: impl Fn(Channel) -> F,
+    ) -> Result<T, ClientError> {
         self.call_with_attempts_of(CALL_TIMEOUT.max(limit / 2), limit, call).await
     }
 
@@ -173,6 +207,20 @@ impl Endpoints {
             None => Err(self.unreachable_error().await),
         }
     }
+}
+
+/// Calls one of etcd's methods, such as `KV/Range`, or a whole path that begins with a slash.
+pub async fn unary<Q: Message + 'static, A: Message + Default + 'static>(
+    channel: Channel,
+    method: &str,
+    request: tonic::Request<Q>,
+) -> Result<tonic::Response<A>, Status> {
+    let mut client =
+        tonic::client::Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+    client.ready().await.map_err(Status::from_error)?;
+    let package = if method.starts_with('/') { "" } else { "/etcdserverpb." };
+    let path = format!("{package}{method}").parse().expect("a method's name is a path");
+    client.unary(request, path, tonic_prost::ProstCodec::default()).await
 }
 
 /// Refuses what would send a secret to the name server, such as a token, or `USER:PASSWORD`.

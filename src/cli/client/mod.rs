@@ -16,6 +16,8 @@ use holdfast_server::tls::OptionsError;
 /// The pause between two attempts.
 pub const RETRY_PAUSE: Duration = holdfast_client::internal::Members::RETRY_PAUSE;
 
+pub const EXIT_UNREACHABLE: u8 = 76;
+
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
@@ -42,6 +44,10 @@ impl ClientError {
             ClientError::Refused(status) => Cause::of(status),
             _ => None,
         }
+    }
+
+    pub fn exit_code(&self) -> u8 {
+        if matches!(self, ClientError::Unreachable(_)) { EXIT_UNREACHABLE } else { 1 }
     }
 
     /// Whether the members do not provide the service.

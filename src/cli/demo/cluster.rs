@@ -5,19 +5,11 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::time::Duration;
 
-use holdfast_client::internal::Channel;
-
 use super::DemoError;
 use super::processes::{Folder, Process};
-use crate::cli::client::endpoints::{Endpoints, within};
+use crate::cli::client::endpoints::Endpoints;
 use holdfast_messages::pb::etcdserverpb::MoveLeaderRequest;
-use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
-use holdfast_messages::pb::holdfastpb::{
-    GetRequest, OverviewRequest, OverviewResponse, SupportRequest,
-};
+use holdfast_messages::pb::holdfastpb::{GetRequest, GetResponse, OverviewResponse};
 use holdfast_server::tls::TlsOptions;
 
 const MEMBERS: usize = 3;
@@ -34,7 +26,7 @@ pub struct Member {
     pub name: String,
     pub url: String,
     peer_url: String,
-    channel: Channel,
+    endpoint: Endpoints,
     /// `None` while it is down.
     pub process: Option<Process>,
 }
@@ -51,10 +43,10 @@ impl Cluster {
         let urls = free_urls(2 * MEMBERS)?;
         let member = |(index, urls): (usize, &[String])| {
             let endpoint = Endpoints::new(&urls[..1], &TlsOptions::default(), CALL_TIMEOUT);
-            let channel = endpoint.expect("the URL is valid").channel();
+            let endpoint = endpoint.expect("the URL is valid");
             let (name, url, peer_url) =
                 (format!("m{}", index + 1), urls[0].clone(), urls[1].clone());
-            Member { name, url, peer_url, channel, process: None }
+            Member { name, url, peer_url, endpoint, process: None }
         };
         let members = urls.chunks(2).enumerate().map(member).collect();
         let mut cluster = Cluster { members, page: 0 };
@@ -69,15 +61,18 @@ impl Cluster {
 
     async fn until_ready(&mut self, folder: &Folder) -> Result<(), DemoError> {
         for index in 0..MEMBERS {
-            let mut upgrade = UpgradeClient::new(self.members[index].channel.clone());
             loop {
                 if let Some(ended) = self.collect_ended(folder) {
                     return Err(DemoError::Member(ended));
                 }
-                let support = upgrade.support(SupportRequest {});
-                match tokio::time::timeout(START_CALL_TIMEOUT, support).await {
-                    Ok(Ok(_)) => break,
-                    _ => tokio::time::sleep(START_POLL_INTERVAL).await,
+                let support = self.members[index].endpoint.call_once(
+                    START_CALL_TIMEOUT,
+                    "/holdfast.v1.Upgrade/Support",
+                    (),
+                );
+                match support.await {
+                    Ok(()) => break,
+                    Err(_) => tokio::time::sleep(START_POLL_INTERVAL).await,
                 }
             }
         }
@@ -131,18 +126,17 @@ impl Cluster {
         let mut leader = self.leader(&overview).ok_or(DemoError::NoLeader)?;
         let mut moved = String::new();
         if leader == self.page {
-            let Member { name, channel, .. } = self.page_member();
+            let Member { name, endpoint, .. } = self.page_member();
             let other = overview.members.iter().find(|it| it.answers && it.name != *name);
             let other = other.ok_or(DemoError::NoLeader)?;
             let request = MoveLeaderRequest { target_id: other.id };
-            within(CALL_TIMEOUT, MaintenanceClient::new(channel.clone()).move_leader(request))
-                .await?;
+            endpoint.call_once::<()>(CALL_TIMEOUT, "Maintenance/MoveLeader", request).await?;
             moved =
                 format!("{name} serves your web UI, so {} has taken over from it. ", other.name);
             leader = self.index_of(&other.name).ok_or(DemoError::NoLeader)?;
         }
         self.members[leader].process = None;
-        let effect = match self.channel().is_ok() {
+        let effect = match self.endpoint().is_ok() {
             true => "The others elect a new one while the holders keep working.",
             false => "The majority is gone, so no lock is granted and the holders stop.",
         };
@@ -152,14 +146,13 @@ impl Cluster {
     /// The owner of the first holder of the lock `name`.
     pub async fn holder(&self, name: &str) -> Result<Option<String>, DemoError> {
         let request = GetRequest { name: name.to_owned().into() };
-        let mut locks = LocksClient::new(self.channel()?);
-        let lock = within(CALL_TIMEOUT, locks.get(request)).await?.into_inner().lock;
+        let GetResponse { lock, .. } =
+            self.endpoint()?.call_once(CALL_TIMEOUT, "/holdfast.v1.Locks/Get", request).await?;
         Ok(lock.and_then(|lock| lock.holder).map(|holder| holder.owner))
     }
 
     async fn overview(&self) -> Result<OverviewResponse, DemoError> {
-        let mut monitor = MonitorClient::new(self.channel()?);
-        Ok(within(CALL_TIMEOUT, monitor.overview(OverviewRequest {})).await?.into_inner())
+        Ok(self.endpoint()?.call_once(CALL_TIMEOUT, "/holdfast.v1.Monitor/Overview", ()).await?)
     }
 
     fn leader(&self, overview: &OverviewResponse) -> Option<usize> {
@@ -172,10 +165,10 @@ impl Cluster {
         self.members.iter().position(|member| member.name == name)
     }
 
-    /// A channel to a running member, if a majority runs.
-    fn channel(&self) -> Result<Channel, DemoError> {
+    /// That of a running member, if a majority runs.
+    fn endpoint(&self) -> Result<&Endpoints, DemoError> {
         let mut running = self.members.iter().filter(|member| member.process.is_some());
-        running.nth(MEMBERS / 2).map(|member| member.channel.clone()).ok_or(DemoError::NoLeader)
+        running.nth(MEMBERS / 2).map(|member| &member.endpoint).ok_or(DemoError::NoLeader)
     }
 }
 

@@ -23,6 +23,7 @@ use self::cluster::Cluster;
 use self::processes::{Folder, Process};
 use super::notice;
 use crate::cli::client::endpoints::reason;
+use crate::cli::job::signals::{ENDING, set_ignored};
 
 const COMMANDS: &str = "\
 Type a letter and Enter:
@@ -98,12 +99,10 @@ pub async fn run(options: Options) -> ExitCode {
 }
 
 async fn until_signal() -> Result<(), DemoError> {
-    let kinds =
-        [libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT].map(SignalKind::from_raw);
+    let kinds = ENDING.map(SignalKind::from_raw);
     let mut signals = kinds.into_iter().map(signal).collect::<Result<Vec<_>, _>>()?;
     // In the background of a shell, reading the terminal then fails instead of stopping the demo.
-    // SAFETY: it installs no handler.
-    unsafe { libc::signal(libc::SIGTTIN, libc::SIG_IGN) };
+    set_ignored(libc::SIGTTIN, true);
     tokio::select! {
         _ = select_all(signals.iter_mut().map(|signal| Box::pin(signal.recv()))) => {}
         done = async { Demo::start().await?.serve().await } => done?,

@@ -17,6 +17,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process_group};
 
+use crate::cli::job::signals;
+
 /// A temporary folder. Dropping it waits until its processes have ended and it is removed, so drop those first.
 pub struct Folder {
     path: PathBuf,
@@ -34,10 +36,7 @@ impl Folder {
         let mut command = this_program()?;
         command.args(["demo", "--keep-folder"]).stdin(end).stdout(Stdio::piped());
         let ignore_signals = || {
-            for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM] {
-                // SAFETY: it installs no handler.
-                unsafe { libc::signal(signal, libc::SIG_IGN) };
-            }
+            signals::ENDING.into_iter().for_each(|signal| signals::set_ignored(signal, true));
             Ok(())
         };
         // SAFETY: `signal` is allowed between fork and exec.

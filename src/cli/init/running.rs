@@ -7,11 +7,8 @@ use super::plan::{Member, Plan};
 use crate::cli::client::endpoints::{Endpoints, with_leader};
 use crate::cli::cluster::ClusterOptions;
 use holdfast_backup::scratch::ScratchDir;
-use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
 use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
 use holdfast_messages::pb::etcdserverpb::{self as pb, AuthenticateRequest, MemberListRequest};
-use holdfast_messages::pb::holdfastpb::OverviewRequest;
-use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
 use holdfast_state_machine::ROOT;
 
 pub struct RunningCluster {
@@ -59,11 +56,8 @@ impl RunningCluster {
         let login = self.options.login.login()?.filter(|login| login.user == ROOT);
         let login = login.ok_or("admin.env holds the password of root: pass --user root")?;
         let password = login.password();
-        let log_in = |channel| {
-            let request = AuthenticateRequest { name: ROOT.to_owned(), password: password.clone() };
-            async move { AuthClient::new(channel).authenticate(request).await }
-        };
-        self.endpoints.call_with_retry(self.options.time_limit(), log_in).await?;
+        let request = AuthenticateRequest { name: ROOT.to_owned(), password: password.clone() };
+        self.endpoints.call::<()>("Auth/Authenticate", request).await?;
         Ok(password)
     }
 
@@ -72,11 +66,9 @@ impl RunningCluster {
         let scratch = ScratchDir::temporary()?;
         std::fs::write(scratch.draft(), &plan.clients.certificate)?;
         let options = trusting(&self.options, &scratch.draft());
-        let ask =
-            |channel| async move { MonitorClient::new(channel).overview(OverviewRequest {}).await };
         for member in &plan.members {
             let mut endpoint = options.open_without_login(&[member.endpoint()])?;
-            endpoint.call_with_retry(options.time_limit(), ask).await.map_err(|error| {
+            endpoint.call::<()>("/holdfast.v1.Monitor/Overview", ()).await.map_err(|error| {
                 format!(
                     "{} may still need the old CAs: it must run with its new peer.pem and server.pem ({error})",
                     member.name

@@ -7,7 +7,7 @@ mod options;
 mod place;
 mod variables;
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -21,11 +21,11 @@ use tokio::time::{Instant, timeout};
 use super::boot_time::BootTime;
 use super::job::{self, HoldState, Job, Kind, Outcome, Signals, wait_until};
 use super::locks::waiting;
+use super::output::write_out;
 use super::{login, notice, outage, run_single_threaded};
-use crate::cli::client::ClientError;
+use crate::cli::client::EXIT_UNREACHABLE;
 use crate::cli::client::endpoints::{Endpoints, login_required};
 use holdfast_messages::pb::holdfastpb::NoteExitRequest;
-use holdfast_messages::pb::holdfastpb::journal_client::JournalClient;
 use once::Admission;
 pub use options::{ElectOptions, LockOptions};
 use options::{HoldOptions, Mode, Wanted};
@@ -36,7 +36,6 @@ const EXIT_LOST: u8 = 74;
 /// Another client holds the lock.
 const EXIT_NOT_ACQUIRED: u8 = 75;
 const EXIT_USAGE: u8 = 2;
-const EXIT_UNREACHABLE: u8 = 76;
 /// All attempts at the id of `--once` have failed or crashed.
 const EXIT_EXHAUSTED: u8 = 77;
 /// The job of `--once` has ended, but the record of its result is not confirmed.
@@ -351,22 +350,13 @@ async fn hold(
 
 /// Adds the exit code to the history of each lock.
 async fn note_exits(endpoints: &Endpoints, wanted: &Wanted, token: i64, code: u8) {
-    let notes = wanted.names.iter().map(|name| note_exit(endpoints.clone(), name, token, code));
+    let notes = wanted.names.iter().map(async |name| {
+        let request = NoteExitRequest { name: name.clone().into(), token, code: code.into() };
+        let mut endpoints = endpoints.clone().with_timeout(Duration::ZERO);
+        endpoints.call::<()>("/holdfast.v1.Journal/NoteExit", request).await
+    });
     // If this fails, the history only lacks the code.
     _ = timeout(EXIT_DELAY, join_all(notes)).await;
-}
-
-async fn note_exit(
-    mut endpoints: Endpoints,
-    name: &str,
-    token: i64,
-    code: u8,
-) -> Result<(), ClientError> {
-    let note = |channel| {
-        let request = NoteExitRequest { name: name.to_owned().into(), token, code: code.into() };
-        async move { JournalClient::new(channel).note_exit(request).await }
-    };
-    endpoints.call_with_retry(Duration::ZERO, note).await.map(drop)
 }
 
 /// Prints what is held, and waits for a signal, a transfer or the loss of the lock.
@@ -381,10 +371,7 @@ async fn hold_without_job(place: &HeldPlace, call: &Call<'_>, signals: &mut Sign
     }
     let text = variables::output(&place.grant, options.output.is_json());
     // A full pipe or a stopped terminal must delay neither a renewal nor the report of a loss.
-    let printed = tokio::task::spawn_blocking(move || {
-        let mut out = io::stdout();
-        out.write_all(text.as_bytes()).and_then(|()| out.flush())
-    });
+    let printed = tokio::task::spawn_blocking(move || write_out(&text));
     let end = |state: &HoldState| match state.is_over() {
         true => state.since,
         false => options.policy().deadlines(state.since, state.ttl).stop_at,

@@ -8,7 +8,6 @@ use crate::cli::client::endpoints::Endpoints;
 use crate::cli::notice;
 use crate::cli::output::json_line;
 use crate::cli::table::aligned;
-use holdfast_messages::pb::holdfastpb::inspector_client::InspectorClient;
 use holdfast_messages::pb::holdfastpb::past_place::End;
 use holdfast_messages::pb::holdfastpb::{HistoryRequest, HistoryResponse, PastPlace};
 use holdfast_state_machine::{Ender, GiveUpCause};
@@ -20,14 +19,9 @@ pub(super) async fn print(
     limit: u32,
     is_json: bool,
 ) -> Result<(), LocksError> {
-    let history = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
-        let request = HistoryRequest { name: name.to_owned().into(), limit };
-        async move { InspectorClient::new(channel).history(request).await }
-    });
-    let history = match history.await {
-        Err(error) if error.is_unimplemented() => return Err(LocksError::NoHistory),
-        history => history?,
-    };
+    let request = HistoryRequest { name: name.to_owned().into(), limit };
+    let history: HistoryResponse =
+        endpoints.call("/holdfast.v1.Inspector/History", request).await?;
     if is_json {
         let line = |place| json_line(&place_json(name, place, &history));
         return write(history.places.iter().map(line).collect());

@@ -1,53 +1,42 @@
 //! `locks` and `elections`: show holders, waiters and proclaimed values, release locks by force, and transfer
 //! leadership.
-//!
-//! A plain etcd has no such service. There `ls`, `show` and `watch` read the keys `NAME/LEASEHEX` that are
-//! attached to the lease in their name, and print a note.
 
 mod history;
-mod inferred;
+
 mod pages;
 pub mod runs;
 mod table;
 pub mod transfer;
 pub mod waiting;
 
-use std::io::{self, Write};
+use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use futures::{Stream, StreamExt, TryStreamExt, stream};
-use holdfast_client::internal::Channel;
+use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_common::once::LOCK_VALUE;
 use serde_json::json;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use self::pages::{PagedTable, Pages};
 use super::cluster::ClusterOptions;
 use super::lock::{default_owner, handle};
-use super::output::{OutputOptions, json_line};
+use super::output::{OutputOptions, json_line, write_out};
 use super::{notice, outage};
 use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::{Endpoints, reason, with_leader};
+use crate::cli::client::endpoints::{Endpoints, MAX_RESPONSE_BYTES, reason, with_leader};
 use holdfast_base::types::text::escaped;
-use holdfast_messages::pb::etcdserverpb::RangeRequest;
-use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::{
-    ForceReleaseRequest, GetRequest, Lock, WatchRequest, WatchResponse,
+    ForceReleaseRequest, GetRequest, GetResponse, Lock, WatchRequest, WatchResponse,
 };
 pub use table::{SHARED_LIMIT, holders, owner_text};
 
-const EXIT_UNREACHABLE: u8 = 76;
-
 /// Concurrent requests for single keys.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
-
-/// A name or value may be as large as the cluster's `--max-request-bytes`, and etcd pages keys by count. So
-/// responses can exceed gRPC's default limit of 4 MiB. This is the limit of etcd's client.
-const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 
 /// The command line of `locks`.
 #[derive(Debug, Clone, Args)]
@@ -170,10 +159,6 @@ struct CommonOptions {
 enum LocksError {
     #[error(transparent)]
     Session(#[from] ClientError),
-    #[error("release is not available: the members lack the service holdfast.v1.Locks")]
-    NotAvailable,
-    #[error("the endpoint is etcd, which keeps no history of locks: that needs Holdfast")]
-    NoHistory,
     #[error("stale token {token}: {now}")]
     Stale { token: i64, now: String },
     #[error(transparent)]
@@ -206,14 +191,15 @@ fn code(done: Result<(), LocksError>) -> ExitCode {
         Err(LocksError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }
+        Err(LocksError::Session(error)) if error.is_unimplemented() => {
+            notice::print(
+                "the endpoint is etcd or its proxy, which lacks Holdfast's API for locks and jobs: connect to members of Holdfast",
+            );
+            ExitCode::FAILURE
+        }
         Err(error) => {
             notice::print(&error);
-            match error {
-                LocksError::Session(ClientError::Unreachable(_)) => {
-                    ExitCode::from(EXIT_UNREACHABLE)
-                }
-                _ => ExitCode::FAILURE,
-            }
+            if let LocksError::Session(error) = error { error.exit_code() } else { 1 }.into()
         }
     }
 }
@@ -232,15 +218,12 @@ async fn run_action(action: Action) -> Result<ExitCode, LocksError> {
         }
         Action::Show { name, common } => {
             let mut endpoints = common.cluster.open()?;
-            let (lock, is_inferred) = find(&mut endpoints, &name).await?;
-            if is_inferred {
-                inferred::print_notice();
-            }
+            let lock = get(&mut endpoints, &name).await?;
             let locks = with_values(&endpoints, vec![lock]).await?;
             print_with_value(&locks, common.output.is_json(), |locks| {
                 locks.iter().map(|(lock, value)| table::format_places(lock, value)).collect()
             })?;
-            if !is_inferred && !common.output.is_json() {
+            if !common.output.is_json() {
                 write(runs::summary(endpoints, &name).await?)?;
             }
             Ok(())
@@ -268,35 +251,17 @@ async fn run_action(action: Action) -> Result<ExitCode, LocksError> {
         } => {
             let mut endpoints = common.cluster.open()?;
             let by = by.unwrap_or_else(default_owner);
-            release(&mut endpoints, &name, token, &reason, &by, &common).await
+            release(&mut endpoints, &name, token, reason, by, &common).await
         }
         Action::Release { .. } => unreachable!("the flags require a handle, or all of the others"),
     };
     done.map(|()| ExitCode::SUCCESS)
 }
 
-fn locks_client(channel: Channel) -> LocksClient<Channel> {
-    LocksClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
-}
-
-fn kv_client(channel: Channel) -> KvClient<Channel> {
-    KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
-}
-
-/// Returns the lock `name`, and whether it was inferred from its keys because the server lacks our lock service.
-async fn find(endpoints: &mut Endpoints, name: &str) -> Result<(Lock, bool), ClientError> {
-    match get(endpoints, name).await {
-        Err(error) if error.is_unimplemented() => Ok((inferred::get(endpoints, name).await?, true)),
-        found => Ok((found?, false)),
-    }
-}
-
 async fn get(endpoints: &mut Endpoints, name: &str) -> Result<Lock, ClientError> {
-    let found = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
-        let request = GetRequest { name: name.to_owned().into() };
-        async move { locks_client(channel).get(request).await }
-    });
-    Ok(found.await?.lock.unwrap_or_default())
+    let request = GetRequest { name: name.to_owned().into() };
+    let found: GetResponse = endpoints.call("/holdfast.v1.Locks/Get", request).await?;
+    Ok(found.lock.unwrap_or_default())
 }
 
 /// Removes the holder or waiter with this token from the queue, and prints its owner.
@@ -304,25 +269,13 @@ async fn release(
     endpoints: &mut Endpoints,
     name: &str,
     token: i64,
-    reason: &str,
-    by: &str,
+    reason: String,
+    by: String,
     common: &CommonOptions,
 ) -> Result<(), LocksError> {
-    let not_available = |error: ClientError| match error.is_unimplemented() {
-        true => LocksError::NotAvailable,
-        false => error.into(),
-    };
-    let before = get(endpoints, name).await.map_err(not_available)?;
-    let released = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
-        let request = ForceReleaseRequest {
-            name: name.to_owned().into(),
-            token,
-            by: by.to_owned(),
-            reason: reason.to_owned(),
-        };
-        async move { locks_client(channel).force_release(request).await }
-    });
-    match released.await {
+    let before = get(endpoints, name).await?;
+    let request = ForceReleaseRequest { name: name.to_owned().into(), token, by, reason };
+    match endpoints.call::<()>("/holdfast.v1.Locks/ForceRelease", request).await {
         Err(ClientError::Refused(status)) if status.code() == Code::FailedPrecondition => {
             let lock = get(endpoints, name).await?;
             let (name, others) = (escaped(name.as_bytes()), table::other_holders_text(&lock));
@@ -382,11 +335,8 @@ async fn with_values(
                 let value = holder.value.clone();
                 return Ok((lock, value));
             }
-            let read = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
-                let request = RangeRequest { key: holder.key.clone(), ..RangeRequest::default() };
-                async move { kv_client(channel).range(request).await }
-            });
-            let value = match read.await {
+            let request = RangeRequest { key: holder.key.clone(), ..RangeRequest::default() };
+            let value = match endpoints.call::<RangeResponse>("KV/Range", request).await {
                 Ok(found) => found.kvs.into_iter().next().map_or_else(Bytes::new, |kv| kv.value),
                 Err(ClientError::Refused(status)) if status.code() == Code::PermissionDenied => {
                     Bytes::new()
@@ -417,13 +367,10 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
     loop {
         let opened = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
             let request = WatchRequest { name: name.to_owned().into(), ..Default::default() };
-            async move { locks_client(channel).watch(with_leader(request)).await }
+            let mut locks = LocksClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+            async move { locks.watch(with_leader(request)).await }
         });
         let why = match opened.await {
-            Err(error) if error.is_unimplemented() => {
-                inferred::print_notice();
-                inferred::watch(&mut endpoints, name, &mut on_change).await?
-            }
             Err(error @ ClientError::Unreachable(_)) if endpoints.has_met_stray() => {
                 let successor = endpoints.inquire().await.filter(|it| it.may_follow);
                 outage::follow(&mut endpoints, &successor.ok_or(error)?.name);
@@ -436,34 +383,23 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
     }
 }
 
-/// Prints all received states until the stream ends. Returns why it ended.
+/// Prints all received states until the stream ends. Returns why it ended. `endpoints` has then switched.
 async fn follow(
     endpoints: &mut Endpoints,
     mut responses: tonic::Streaming<WatchResponse>,
     on_change: &mut impl FnMut(Lock) -> Result<(), LocksError>,
 ) -> Result<String, LocksError> {
-    loop {
-        match next_message(endpoints, &mut responses).await? {
-            Ok(response) => response.lock.map_or(Ok(()), &mut *on_change)?,
-            Err(why) => return Ok(why),
-        }
-    }
-}
-
-/// The next message of a watch at the current endpoint, or why there is none. `endpoints` has then switched.
-async fn next_message<T>(
-    endpoints: &mut Endpoints,
-    responses: &mut (impl Stream<Item = Result<T, Status>> + Unpin),
-) -> Result<Result<T, String>, ClientError> {
     let address = endpoints.address().to_owned();
-    let why = match outage::beside(endpoints, responses.try_next()).await? {
-        Some(Ok(Some(message))) => return Ok(Ok(message)),
-        Some(Ok(None)) => "the stream ended".to_owned(),
-        Some(Err(status)) => reason(&status),
-        None => return Ok(Err(format!("{address}: it does not respond, or has no leader"))),
+    let why = loop {
+        match outage::beside(endpoints, responses.try_next()).await? {
+            Some(Ok(Some(response))) => response.lock.map_or(Ok(()), &mut *on_change)?,
+            Some(Ok(None)) => break "the stream ended".to_owned(),
+            Some(Err(status)) => break reason(&status),
+            None => return Ok(format!("{address}: it does not respond, or has no leader")),
+        }
     };
     endpoints.rotate();
-    Ok(Err(format!("{address}: {why}")))
+    Ok(format!("{address}: {why}"))
 }
 
 fn print(
@@ -494,9 +430,7 @@ fn print_with_value(
 }
 
 fn write(text: String) -> Result<(), LocksError> {
-    let mut out = io::stdout();
-    out.write_all(text.as_bytes())?;
-    Ok(out.flush()?)
+    Ok(write_out(&text)?)
 }
 
 #[cfg(test)]

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use tonic::Code;
 
-use super::{inferred, locks_client};
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
 use crate::cli::notice;
-use holdfast_messages::pb::holdfastpb::inspector_client::InspectorClient;
 use holdfast_messages::pb::holdfastpb::survey_request::Order;
-use holdfast_messages::pb::holdfastpb::{ListRequest, Lock, RightsRequest, SurveyRequest};
+use holdfast_messages::pb::holdfastpb::{
+    ListRequest, ListResponse, Lock, RightsResponse, SurveyRequest, SurveyResponse,
+};
 
 /// The most that a member returns.
 const LOCKS_PER_PAGE: i64 = 1_000;
@@ -32,17 +32,13 @@ impl Pages {
         self.after.is_none()
     }
 
-    /// There is at least one page, and any may be empty. Prints a note if the locks are inferred, or only a part.
+    /// There is at least one page, and any may be empty. Prints a note if only a part of the locks is listed.
     pub async fn next(
         &mut self,
         endpoints: &mut Endpoints,
     ) -> Result<Option<Vec<Lock>>, ClientError> {
         let Some(after) = self.after.take() else { return Ok(None) };
         let (locks, next) = match self.read(endpoints, &after).await {
-            Err(error) if after.is_empty() && error.is_unimplemented() => {
-                inferred::print_notice();
-                (inferred::list(endpoints, &self.prefix).await?, Bytes::new())
-            }
             Err(ClientError::Refused(denied))
                 if after.is_empty() && denied.code() == Code::PermissionDenied =>
             {
@@ -65,7 +61,7 @@ impl Pages {
         endpoints: &mut Endpoints,
         after: &Bytes,
     ) -> Result<(Vec<Lock>, Bytes), ClientError> {
-        let (prefix, limit) = (Bytes::from(self.prefix.clone()), endpoints.time_limit());
+        let prefix = Bytes::from(self.prefix.clone());
         if self.is_partial {
             let request = SurveyRequest {
                 prefix,
@@ -74,24 +70,17 @@ impl Pages {
                 after: after.clone(),
                 ..SurveyRequest::default()
             };
-            let page = endpoints.call_with_retry(limit, |channel| {
-                let request = request.clone();
-                async move { InspectorClient::new(channel).survey(request).await }
-            });
-            return page.await.map(|page| (page.locks, page.next));
+            let page: SurveyResponse =
+                endpoints.call("/holdfast.v1.Inspector/Survey", request).await?;
+            return Ok((page.locks, page.next));
         }
         let request = ListRequest { prefix, limit: LOCKS_PER_PAGE, after: after.clone() };
-        let page = endpoints.call_with_retry(limit, |channel| {
-            let request = request.clone();
-            async move { locks_client(channel).list(request).await }
-        });
-        page.await.map(|page| (page.locks, page.next))
+        let page: ListResponse = endpoints.call("/holdfast.v1.Locks/List", request).await?;
+        Ok((page.locks, page.next))
     }
 
     async fn has_readable_part(&self, endpoints: &mut Endpoints) -> bool {
-        let rights = endpoints.call_with_retry(endpoints.time_limit(), async |channel| {
-            InspectorClient::new(channel).rights(RightsRequest {}).await
-        });
+        let rights = endpoints.call::<RightsResponse>("/holdfast.v1.Inspector/Rights", ());
         let prefix = self.prefix.as_bytes();
         rights.await.is_ok_and(|it| it.readable.iter().any(|span| span.key.starts_with(prefix)))
     }

@@ -12,15 +12,17 @@ use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::table::{is_shared, owner_text, value_text};
-use super::{CommonOptions, LocksError, MAX_RESPONSE_BYTES, locks_client, write};
+use super::{CommonOptions, LocksError, write};
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
 use crate::cli::duration;
 use crate::cli::lock::default_owner;
 use crate::cli::output::json_line;
 use holdfast_base::types::text::escaped;
-use holdfast_messages::pb::holdfastpb::elections_client::ElectionsClient;
-use holdfast_messages::pb::holdfastpb::{self, CandidatesRequest, Place, RequestReleaseRequest};
+use holdfast_messages::pb::holdfastpb::{
+    self, CandidatesRequest, CandidatesResponse, Place, RequestReleaseRequest,
+    RequestReleaseResponse,
+};
 
 /// The beginning of the reason in the release requests of a transfer. `holdfast elect` yields only to these.
 pub const REASON: &str = "holdfast elections transfer";
@@ -60,8 +62,6 @@ Exit codes: 0 the candidate leads, 1 it does not and standard error says why, 76
 
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
-    #[error("transfer is not available: the members lack the service holdfast.v1.Elections")]
-    NotAvailable,
     #[error("the election has no candidates")]
     NoCandidates,
     #[error("no candidate has the value, owner or token {wanted}; the candidates are {all}")]
@@ -149,15 +149,9 @@ struct Election<'a> {
 impl Election<'_> {
     /// The leader, and the first 1,000 waiting candidates.
     async fn queue(&mut self) -> Result<Vec<Candidate>, LocksError> {
-        let read = self.endpoints.call_with_retry(self.endpoints.time_limit(), |channel| {
-            let request = CandidatesRequest { name: self.name.to_owned().into() };
-            let client = ElectionsClient::new(channel);
-            async { client.max_decoding_message_size(MAX_RESPONSE_BYTES).candidates(request).await }
-        });
-        let response = match read.await {
-            Err(error) if error.is_unimplemented() => Err(TransferError::NotAvailable)?,
-            response => response?,
-        };
+        let request = CandidatesRequest { name: self.name.to_owned().into() };
+        let response: CandidatesResponse =
+            self.endpoints.call("/holdfast.v1.Elections/Candidates", request).await?;
         let candidate =
             |holdfastpb::Candidate { place, value }| Some(Candidate { place: place?, value });
         Ok(response.leader.into_iter().chain(response.waiting).filter_map(candidate).collect())
@@ -212,10 +206,9 @@ impl Election<'_> {
             by: default_owner(),
             reason: format!("{REASON} to token {}", target.place.token),
         };
-        let asked = self.endpoints.call_with_retry(self.endpoints.time_limit(), |channel| {
-            let request = request.clone();
-            async move { locks_client(channel).request_release(request).await }
-        });
+        let asked = self
+            .endpoints
+            .call::<RequestReleaseResponse>("/holdfast.v1.Locks/RequestRelease", request);
         let mut is_told = match asked.await {
             // It has just left, or is a waiter that cannot be asked.
             Err(ClientError::Refused(status)) if status.code() == Code::FailedPrecondition => false,

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::find;
+use super::get;
 use super::table::{self, owner_text};
 use crate::cli::client::endpoints::Endpoints;
 use crate::cli::notice;
@@ -22,7 +22,7 @@ pub async fn show(mut endpoints: Endpoints, names: &[String], owner: &str) -> In
     loop {
         for name in names {
             // Errors are reported at the end of the wait.
-            let Ok((lock, _)) = find(&mut endpoints, name).await else { break };
+            let Ok(lock) = get(&mut endpoints, name).await else { break };
             let is_own = table::holders(&lock).iter().any(|holder| holder.owner == owner);
             let Some(holder) = lock.holder.as_ref().filter(|_| !is_own) else { continue };
             let waiters_ahead =

@@ -17,7 +17,6 @@ use crate::cli::cluster::ClusterOptions;
 use crate::cli::notice;
 use holdfast_base::types::LeaseId;
 use holdfast_messages::pb::holdfastpb::ReportCrashRequest;
-use holdfast_messages::pb::holdfastpb::losses_client::LossesClient;
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a cluster that does not answer delays the exit, and so a supervisor's restart. It covers an election.
@@ -149,9 +148,10 @@ async fn end_all(mut endpoints: Endpoints, ended: &[Ended]) -> Result<usize, Cli
 
 /// Returns whether the lease still existed.
 async fn end(endpoints: &mut Endpoints, LeaseId(lease): LeaseId) -> Result<bool, ClientError> {
-    let call =
-        async |channel| LossesClient::new(channel).report_crash(ReportCrashRequest { lease }).await;
-    match endpoints.call_with_retry(endpoints.time_limit(), call).await {
+    match endpoints
+        .call::<()>("/holdfast.v1.Losses/ReportCrash", ReportCrashRequest { lease })
+        .await
+    {
         Err(ClientError::Refused(status)) if status.code() == Code::NotFound => Ok(false),
         answer => answer.map(|_| true),
     }

@@ -6,17 +6,12 @@ use futures::future::join_all;
 use tonic::Code;
 
 use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::{Endpoints, within};
+use crate::cli::client::endpoints::Endpoints;
 use crate::cli::cluster::ClusterOptions;
 use holdfast_grpc::status::is_disk_error;
-use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
-use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_messages::pb::etcdserverpb::{
-    Member, MemberListRequest, StatusRequest, StatusResponse,
-};
-use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
+use holdfast_messages::pb::etcdserverpb::{Member, MemberListResponse, StatusResponse};
 use holdfast_messages::pb::holdfastpb::{
-    MemberOverview, MemberReport, OverviewResponse, RaisedAlarm, SupportRequest,
+    MemberOverview, MemberReport, OverviewResponse, RaisedAlarm, SupportResponse,
 };
 use holdfast_server::api::holdfast::monitor::overview;
 
@@ -72,28 +67,21 @@ pub(super) async fn collect(
 }
 
 pub(super) async fn list(member: &Endpoints, limit: Duration) -> Result<Vec<Member>, String> {
-    let mut cluster = ClusterClient::new(member.channel());
-    match within(limit, cluster.member_list(MemberListRequest { linearizable: false })).await {
-        Ok(listed) => Ok(listed.into_inner().members),
-        Err(status) => Err(member.explain(&status).await),
-    }
+    let listed = member.ask::<MemberListResponse>(limit, "Cluster/MemberList", ());
+    Ok(listed.await?.members)
 }
 
 /// The id of the member, and its report.
 async fn ask(member: &Endpoints, limit: Duration) -> Result<(u64, MemberReport), String> {
-    let mut maintenance = MaintenanceClient::new(member.channel());
-    let status = match within(limit, maintenance.status(StatusRequest {})).await {
-        Ok(status) => status.into_inner(),
-        Err(status) => return Err(member.explain(&status).await),
-    };
+    let status: StatusResponse = member.ask(limit, "Maintenance/Status", ()).await?;
     let header = status.header.as_ref().ok_or("it shows its status only to the role root")?;
     Ok((header.member_id, report(&status, release(member, &status, limit).await)))
 }
 
 /// Empty if it cannot be determined.
 async fn release(member: &Endpoints, status: &StatusResponse, limit: Duration) -> String {
-    match within(limit, UpgradeClient::new(member.channel()).support(SupportRequest {})).await {
-        Ok(support) => support.into_inner().release,
+    match member.call_once::<SupportResponse>(limit, "/holdfast.v1.Upgrade/Support", ()).await {
+        Ok(support) => support.release,
         Err(refused) if refused.code() == Code::Unimplemented => format!("etcd {}", status.version),
         Err(_) => String::new(),
     }

@@ -18,14 +18,13 @@ use self::failures::FailedEndpoint;
 use super::cluster::ClusterOptions;
 use super::output::{OutputOptions, json_line, print_report};
 use super::{duration, notice};
-use crate::cli::client::endpoints::within;
 use crate::cli::client::{Cause, ClientError};
 use holdfast_base::clock::{Clock, SystemClock};
 use holdfast_base::types::Release;
-use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_messages::pb::holdfastpb::{OverviewRequest, OverviewResponse};
+use holdfast_messages::pb::holdfastpb::OverviewResponse;
 use holdfast_server::api::holdfast::monitor::add_members_behind;
 
+const OVERVIEW: &str = "/holdfast.v1.Monitor/Overview";
 /// Longer than a member waits for the others.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two attempts of `--wait`.
@@ -88,9 +87,8 @@ async fn collect(
 ) -> Result<OverviewResponse, ClientError> {
     let answers = cluster.endpoints().into_iter().map(async |endpoint| {
         let member = cluster.open_without_login(std::slice::from_ref(&endpoint))?;
-        let mut monitor = MonitorClient::new(member.channel());
-        let answer = match within(limit, monitor.overview(OverviewRequest {})).await {
-            Ok(overview) => Ok(Some(overview.into_inner())),
+        let answer = match member.call_once::<OverviewResponse>(limit, OVERVIEW, ()).await {
+            Ok(overview) => Ok(Some(overview)),
             Err(status) if lacks_method(&status) => Ok(None),
             Err(status) => Err(FailedEndpoint {
                 endpoint: endpoint.clone(),
@@ -129,12 +127,8 @@ async fn collect(
         let mut members = cluster.open()?.with_timeout(limit);
         let has_home = members.choose_home(&clusters).is_ok();
         members.switch_to_healthy().await;
-        if has_home
-            && let Ok(named) =
-                within(limit, MonitorClient::new(members.channel()).overview(OverviewRequest {}))
-                    .await
-        {
-            overview = named.into_inner();
+        if has_home && let Ok(named) = members.call_once(limit, OVERVIEW, ()).await {
+            overview = named;
         }
     }
     if overview.problems.is_empty() {
@@ -167,8 +161,7 @@ async fn ask_again(
         return by_etcd_api::collect(cluster, others, limit, 0).await.ok();
     };
     let member = cluster.open_without_login(std::slice::from_ref(source)).ok()?;
-    let answer = MonitorClient::new(member.channel()).overview(OverviewRequest {}).await;
-    answer.ok().map(tonic::Response::into_inner)
+    member.call_once(Duration::MAX, OVERVIEW, ()).await.ok()
 }
 
 /// Whether the endpoint may be etcd, whose learners refuse unknown methods like most others.

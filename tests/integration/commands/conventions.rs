@@ -38,7 +38,7 @@ const CLIENT_COMMANDS: [&[&str]; 8] = [
 async fn every_command_finds_the_cluster_by_etcdctls_variables() {
     let (_cluster, at) = member().await;
     for arguments in CLIENT_COMMANDS {
-        if is_etcd() && matches!(arguments[0], "lock" | "elect") {
+        if is_etcd() && matches!(arguments[0], "lock" | "elect" | "locks" | "elections") {
             continue;
         }
         let variables = [("ETCDCTL_ENDPOINTS", at.as_str()), ("ETCDCTL_COMMAND_TIMEOUT", "1m30s")];

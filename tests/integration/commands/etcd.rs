@@ -1,11 +1,10 @@
-//! Locks on etcd: the commands and the library refuse to take them, and `locks` infers them from their keys.
+//! Locks on etcd: the commands and the library refuse to take them, and `locks` refuses to list them.
 
 use holdfast_client::{Config, Reason};
 use holdfast_harness::Cluster;
 use holdfast_harness::program::etcd;
-use serde_json::{Value, json};
 
-use crate::{Running, code, run};
+use crate::{code, run};
 
 async fn member() -> (Cluster, String) {
     let cluster = Cluster::start_program(etcd(), 1, &[]).await;
@@ -51,30 +50,20 @@ async fn the_library_refuses_locks_and_elections_but_keeps_keys() {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn locks_are_inferred_from_their_keys_and_cannot_be_taken_by_force() {
+async fn commands_that_read_locks_say_that_they_need_holdfast() {
     let (_cluster, at) = member().await;
-    let [granted, _] = outputs(&at, &["lease", "grant", "600"], 0).await;
-    let lease = granted.split_whitespace().nth(1).expect("the id").trim_start_matches('0');
-    let key = format!("jobs/a/{lease}");
-    outputs(&at, &["put", &key, "v", "--lease", lease], 0).await;
-    for arguments in [&["locks", "ls", "jobs/"][..], &["locks", "show", "jobs/a"]] {
-        let [text, note] = outputs(&at, arguments, 0).await;
-        let row: Vec<&str> = text.lines().nth(1).expect("a lock").split_whitespace().collect();
-        assert_eq!((row[0], row[1], row[3]), ("jobs/a", "(inferred)", lease), "{text}");
-        assert!(row[4].ends_with('s'), "the lease has seconds left: {text}");
-        assert!(note.contains("inferred from keys"), "{note}");
+    for arguments in [
+        &["locks"][..],
+        &["locks", "show", "a"],
+        &["locks", "watch", "a"],
+        &["locks", "history", "a"],
+        &["locks", "release", "a", "--token", "1", "--reason", "test"],
+        &["elections"],
+        &["elections", "transfer", "a", "--to", "b"],
+        &["runs"],
+    ] {
+        let [out, error] = outputs(&at, arguments, 1).await;
+        assert!(out.is_empty() && error.lines().count() == 1, "{out}{error}");
+        assert!(error.contains("connect to members of Holdfast"), "{arguments:?}: {error}");
     }
-    let release = ["locks", "release", "jobs/a", "--token", "1", "--reason", "test"];
-    let [_, error] = outputs(&at, &release, 1).await;
-    assert!(error.contains("is not available") && error.lines().count() == 1, "{error}");
-
-    let mut watching = Running::spawn(&at, &["locks", "watch", "jobs/a", "--json"]);
-    let first = watching.line().await.expect("the present state");
-    let first: Value = serde_json::from_str(&first).expect("one object");
-    let holder = &first["holder"];
-    assert_eq!((&holder["key"], &holder["slot"]), (&json!(key), &json!(0)));
-    assert_eq!([&first["holding"], &first["held_weight"], &holder["weight"]], [1, 1, 1]);
-    outputs(&at, &["lease", "revoke", lease], 0).await;
-    let then = watching.line().await.expect("what has changed");
-    assert!(then.contains("\"holder\":null"), "{then}");
 }

@@ -48,9 +48,7 @@ pub(super) async fn auth(action: Auth) -> Result {
     match action {
         Auth::Enable(command) => {
             let (caution, mut caller) = command.open().await?;
-            if !caution.proceeds(&mut caller, Danger::AuthEnabled).await? {
-                return Ok(());
-            }
+            caution.check(&mut caller, Danger::AuthEnabled).await?;
             match grant_role(&mut caller, ROOT, ROOT).await {
                 Err(error) if error.is(Cause::UserNotFound) => {
                     return Err(

@@ -60,9 +60,7 @@ pub(in crate::cli::admin) async fn role(action: Role) -> Result {
         Role::Delete(command) => {
             let (Risky { own: Name { name }, caution }, mut caller) = command.open().await?;
             let narrowing = Narrowing::DeletedRole { role: &name };
-            if !caution.proceeds(&mut caller, Danger::Rights(narrowing)).await? {
-                return Ok(());
-            }
+            caution.check(&mut caller, Danger::Rights(narrowing)).await?;
             caller
                 .change("Auth/RoleDelete", pb::AuthRoleDeleteRequest { role: name.clone() })
                 .await?;
@@ -102,9 +100,7 @@ async fn grant(command: Connected<Risky<Grant>>) -> Result {
     }
     // A grant replaces the permission for the same range, which may have been wider.
     let narrowing = Narrowing::Permission { role: &name, range: range.clone(), kind: Some(kind) };
-    if !caution.proceeds(&mut caller, Danger::Rights(narrowing)).await? {
-        return Ok(());
-    }
+    caution.check(&mut caller, Danger::Rights(narrowing)).await?;
     calls::permit(&mut caller, &name, calls::permission(kind, range)).await?;
     line(format!("Role {name} updated"))
 }
@@ -113,9 +109,7 @@ async fn revoke(command: Connected<Risky<Revoke>>) -> Result {
     let (Risky { own: Revoke { name, span }, caution }, mut caller) = command.open().await?;
     let range = span.range()?;
     let narrowing = Narrowing::Permission { role: &name, range: range.clone(), kind: None };
-    if !caution.proceeds(&mut caller, Danger::Rights(narrowing)).await? {
-        return Ok(());
-    }
+    caution.check(&mut caller, Danger::Rights(narrowing)).await?;
     let (key, range_end) = range;
     let request = pb::AuthRoleRevokePermissionRequest { role: name.clone(), key, range_end };
     caller.change("Auth/RoleRevokePermission", request).await?;

@@ -131,9 +131,7 @@ pub(in crate::cli::admin) async fn user(action: User) -> Result {
         User::Add(command) => add::run(command).await,
         User::Delete(command) => {
             let (Risky { own: Name { name }, caution }, mut caller) = command.open().await?;
-            if !caution.proceeds(&mut caller, Danger::DeletedUser(&name)).await? {
-                return Ok(());
-            }
+            caution.check(&mut caller, Danger::DeletedUser(&name)).await?;
             caller
                 .change("Auth/UserDelete", pb::AuthUserDeleteRequest { name: name.clone() })
                 .await?;
@@ -154,9 +152,7 @@ pub(in crate::cli::admin) async fn user(action: User) -> Result {
             let (Risky { own: Pairing { name, role }, caution }, mut caller) =
                 command.open().await?;
             let narrowing = Narrowing::RevokedRole { user: &name, role: &role };
-            if !caution.proceeds(&mut caller, Danger::Rights(narrowing)).await? {
-                return Ok(());
-            }
+            caution.check(&mut caller, Danger::Rights(narrowing)).await?;
             let done = format!("Role {role} is revoked from user {name}");
             caller
                 .change("Auth/UserRevokeRole", pb::AuthUserRevokeRoleRequest { name, role })
@@ -185,9 +181,7 @@ async fn passwd(command: Connected<Risky<Passwd>>) -> Result {
         Danger::NewPassword(login.user())
     };
     // The warning comes before the prompt, at which a person can still stop.
-    if !caution.proceeds(&mut caller, danger).await? {
-        return Ok(());
-    }
+    caution.check(&mut caller, danger).await?;
     let (name, password) = login.read()?;
     let is_root = name == ROOT;
     match keep_old_seconds {

@@ -88,12 +88,13 @@ pub struct Caution {
 }
 
 impl Caution {
-    /// Prints the warning, and returns whether to make the change.
+    /// Prints the warning before a change.
     ///
     /// # Errors
     ///
-    /// If no member can be used, as for the change itself. A dry run also fails if its search does.
-    pub(super) async fn proceeds(&self, caller: &mut Caller, danger: Danger<'_>) -> Result<bool> {
+    /// If no member can be used, as for the change itself. A dry run always ends the command here, with the
+    /// exit code 0 unless its search fails.
+    pub(super) async fn check(&self, caller: &mut Caller, danger: Danger<'_>) -> Result {
         caller.find_member().await?;
         let limit = caller.endpoints.time_limit();
         let limit = if self.dry_run { limit } else { limit.min(MAX_DELAY) };
@@ -120,6 +121,6 @@ impl Caution {
             (_, false) => {}
         }
         notice::flush();
-        Ok(!self.dry_run)
+        if self.dry_run { Err(Error::new(String::new(), 0)) } else { Ok(()) }
     }
 }

@@ -5,7 +5,6 @@
 
 mod calls;
 
-use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -15,15 +14,13 @@ use tokio::time::Instant;
 
 use self::calls::{Reply, post, reach};
 use super::options::{ShareOptions, whole_ttl};
-use super::{
-    EXIT_LOST, EXIT_NOT_ACQUIRED, EXIT_UNREACHABLE, EXIT_USAGE, default_owner, failed, signal_code,
-};
+use super::{EXIT_LOST, EXIT_NOT_ACQUIRED, EXIT_USAGE, default_owner, failed, signal_code};
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
 use crate::cli::cluster::ClusterOptions;
 use crate::cli::job::Signals;
 use crate::cli::locks::waiting;
-use crate::cli::output::{OutputOptions, json_line};
+use crate::cli::output::{OutputOptions, json_line, write_out};
 use crate::cli::{duration, notice};
 
 /// The longest poll. The waiter notices a frozen member only after one.
@@ -99,8 +96,7 @@ fn exit_code(done: Result<(), Failed>) -> ExitCode {
 }
 
 fn report(error: ClientError) -> Failed {
-    let code = if matches!(error, ClientError::Unreachable(_)) { EXIT_UNREACHABLE } else { 1 };
-    failed(error, code)
+    failed(&error, error.exit_code())
 }
 
 fn open(cluster: &ClusterOptions) -> Result<Endpoints, Failed> {
@@ -114,9 +110,7 @@ fn print(grant: &Value, field: &str, output: &OutputOptions) -> Result<(), Faile
         Value::String(text) => format!("{text}\n"),
         number => format!("{number}\n"),
     };
-    let mut out = io::stdout();
-    let printed = out.write_all(line.as_bytes()).and_then(|()| out.flush());
-    printed.map_err(|error| failed(format_args!("standard output: {error}"), 1))
+    write_out(&line).map_err(|error| failed(format_args!("standard output: {error}"), 1))
 }
 
 /// Runs the subcommand `locks acquire`.

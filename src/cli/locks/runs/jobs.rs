@@ -5,14 +5,14 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::{Options, RunsError, time_text};
+use super::records::state_text;
+use super::{Options, time_text};
 use crate::cli::locks::table::or_placeholder;
 use crate::cli::locks::{LocksError, write};
 use crate::cli::notice;
 use crate::cli::output::json_line;
 use crate::cli::table::aligned;
 use holdfast_messages::pb::holdfastpb::job::Run;
-use holdfast_messages::pb::holdfastpb::jobs_client::JobsClient;
 use holdfast_messages::pb::holdfastpb::{Job, ListJobsRequest, ListJobsResponse};
 
 pub(super) fn parse_cursor(text: &str) -> Result<Bytes, &'static str> {
@@ -26,15 +26,8 @@ pub(super) async fn list(options: &Options) -> Result<(), LocksError> {
         limit: options.limit.try_into().expect("the flag has a range"),
         after: options.after.clone().unwrap_or_default(),
     };
-    let mut endpoints = options.common.cluster.open()?;
-    let answer = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
-        let request = request.clone();
-        async move { JobsClient::new(channel).list_jobs(request).await }
-    });
-    let ListJobsResponse { jobs, next, total, failing, .. } = match answer.await {
-        Err(error) if error.is_unimplemented() => return Err(RunsError::NoList.into()),
-        answer => answer?,
-    };
+    let ListJobsResponse { jobs, next, total, failing, .. } =
+        options.common.cluster.open()?.call("/holdfast.v1.Jobs/ListJobs", request).await?;
     let header = ["NAME", "STATE", "ID", "ATTEMPT", "AT", "LAST SUCCESS", "DETAIL"];
     let text: String = match options.common.output.is_json() {
         true => jobs.iter().map(|job| json_line(&job_json(job))).collect(),
@@ -57,7 +50,7 @@ fn row(job: &Job) -> Vec<String> {
     let Run { id, attempt, unix_ms, detail } = job.latest.clone().unwrap_or_default();
     let cells = [
         Some(String::from_utf8_lossy(&job.name).into_owned()),
-        Some(state_text(job)),
+        Some(state_text(job.state())),
         Some(String::from_utf8_lossy(&id).into_owned()),
         (attempt > 0).then(|| attempt.to_string()),
         time_text(unix_ms),
@@ -74,12 +67,8 @@ fn job_json(job: &Job) -> Value {
     };
     json!({
         "name": String::from_utf8_lossy(&job.name),
-        "state": state_text(job),
+        "state": state_text(job.state()),
         "latest": job.latest.as_ref().map(run),
         "last_success": job.last_success.as_ref().map(run),
     })
-}
-
-fn state_text(job: &Job) -> String {
-    job.state().as_str_name().to_lowercase()
 }

@@ -15,7 +15,7 @@ use serde_json::json;
 use tonic::Code;
 
 pub(in crate::cli) use self::print::time_text;
-use self::records::{Records, Run, RunState};
+use self::records::{Records, Run, RunState, state_text};
 use super::table::format_duration;
 use super::{CommonOptions, LocksError, code, write};
 use crate::cli::client::ClientError;
@@ -106,8 +106,6 @@ fn parse_max_age(text: &str) -> Result<MaxAge, String> {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RunsError {
-    #[error("the endpoint is etcd, which cannot list all jobs: pass a NAME")]
-    NoList,
     #[error("{name} has no record of the run {id}")]
     Unknown { name: String, id: String },
     #[error(
@@ -160,9 +158,10 @@ async fn run_action(options: &Options) -> Result<(), LocksError> {
     if !records.replace(id, Some(&run), None).await? {
         return Err(RunsError::Changed(run.id).into());
     }
+    let state = state_text(run.state);
     write(match is_json {
-        true => json_line(&json!({ "name": name, "id": id, "cleared": run.state.text() })),
-        false => format!("cleared the {} run; its next caller runs it again\n", run.state.text()),
+        true => json_line(&json!({ "name": name, "id": id, "cleared": state })),
+        false => format!("cleared the {state} run; its next caller runs it again\n"),
     })
 }
 
@@ -194,7 +193,7 @@ async fn mark_done(
             return Err(RunsError::Changed(id.to_owned()).into());
         }
     }
-    write(match before.map(RunState::text) {
+    write(match before.map(state_text) {
         was if is_json => json_line(&json!({ "name": name, "id": id, "was": was })),
         _ if before == Some(RunState::Succeeded) => "the run has already succeeded\n".to_owned(),
         Some(was) => format!("marked the {was} run as done; its callers skip it\n"),

@@ -3,7 +3,7 @@
 use holdfast_client::internal::once::unix_ms;
 use serde_json::{Value, json};
 
-use super::records::{Run, RunState};
+use super::records::{Run, RunState, state_text};
 use crate::cli::locks::table::{format_duration, or_placeholder};
 use crate::cli::output::json_line;
 use crate::cli::table::aligned;
@@ -28,7 +28,7 @@ fn row(run: &Run) -> Vec<String> {
     });
     let cells = [
         Some(run.id.clone()),
-        Some(run.state.text().to_owned()),
+        Some(state_text(run.state)),
         record.map(|record| record.attempt.to_string()),
         record.map(|record| record.owner.clone()),
         record.and_then(|record| time_text(record.started_ms)),
@@ -53,7 +53,7 @@ fn run_json(name: &str, run: &Run) -> Value {
     json!({
         "name": name,
         "id": run.id,
-        "state": run.state.text(),
+        "state": state_text(run.state),
         "attempt": record.map(|record| record.attempt),
         "owner": record.map(|record| &record.owner),
         "token": record.map(|record| record.token),

@@ -5,16 +5,18 @@
 use bytes::Bytes;
 use holdfast_common::once::{Expectation, Record, SEPARATOR, State};
 
+use crate::cli::admin::with_prefix;
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
-use crate::cli::locks::inferred::prefix_end;
-use crate::cli::locks::{find, kv_client};
+use crate::cli::locks::get;
 use holdfast_messages::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast_messages::pb::etcdserverpb::request_op::Request;
 use holdfast_messages::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    TxnResponse,
 };
+pub use holdfast_messages::pb::holdfastpb::job::State as RunState;
 use holdfast_messages::pb::mvccpb::KeyValue;
 
 /// The records in one page of a search, which then has about a megabyte at most.
@@ -29,26 +31,8 @@ pub struct Run {
     revision: i64,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RunState {
-    Running,
-    /// The attempt has no result, and no longer holds the lock.
-    Crashed,
-    Succeeded,
-    Failed,
-    Unreadable,
-}
-
-impl RunState {
-    pub fn text(self) -> &'static str {
-        match self {
-            RunState::Running => "running",
-            RunState::Crashed => "crashed",
-            RunState::Succeeded => "succeeded",
-            RunState::Failed => "failed",
-            RunState::Unreadable => "unreadable",
-        }
-    }
+pub fn state_text(state: RunState) -> String {
+    state.as_str_name().to_lowercase()
 }
 
 pub struct Records {
@@ -130,11 +114,7 @@ impl Records {
         };
         let success = vec![RequestOp { request: Some(write) }];
         let request = TxnRequest { compare, success, ..TxnRequest::default() };
-        let answer = self.endpoints.call_with_retry(self.endpoints.time_limit(), |channel| {
-            let request = request.clone();
-            async move { kv_client(channel).txn(request).await }
-        });
-        Ok(answer.await?.succeeded)
+        Ok(self.endpoints.call::<TxnResponse>("KV/Txn", request).await?.succeeded)
     }
 
     /// An attempt has crashed if its record is the same before and after a moment in which it did not hold the lock.
@@ -144,7 +124,7 @@ impl Records {
         if runs.iter().all(|run| run.state != RunState::Running) {
             return Ok((runs, before.count));
         }
-        let (lock, _) = find(&mut self.endpoints, &self.name).await?;
+        let lock = get(&mut self.endpoints, &self.name).await?;
         let holder = lock.holder.map(|holder| holder.token);
         let read_at = before.header.unwrap_or_default().revision;
         let after = self.range(&request).await?;
@@ -177,11 +157,7 @@ impl Records {
     }
 
     async fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, ClientError> {
-        let answer = self.endpoints.call_with_retry(self.endpoints.time_limit(), |channel| {
-            let request = request.clone();
-            async move { kv_client(channel).range(request).await }
-        });
-        answer.await
+        self.endpoints.call("KV/Range", request.clone()).await
     }
 
     fn key(&self, id: &str) -> Bytes {
@@ -189,7 +165,7 @@ impl Records {
     }
 
     fn all(&self) -> RangeRequest {
-        let range_end = prefix_end(self.prefix.as_bytes());
+        let (_, range_end) = with_prefix(self.prefix.as_bytes());
         // The empty id is the key of the expectation.
         RangeRequest { key: self.key("\0"), range_end, ..RangeRequest::default() }
     }
