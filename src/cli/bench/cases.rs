@@ -24,13 +24,11 @@ pub struct Bench {
 /// Errors before the measurement. Errors of measured operations are part of the result.
 pub async fn run(bench: &Bench) -> Result<Measurement, BenchError> {
     use Case::{Change, Count, Page, Put, Range, RangeSerializable, Txn, Txn10};
-    let Bench { options, channels, meter } = bench;
-    match options.case {
+    match bench.options.case {
         Put | Range | RangeSerializable | Page | Count | Txn | Change | Txn10 => {
             kv::run(bench).await
         }
-        Case::Lock => queues::lock(options, channels, meter).await,
-        Case::Campaign => queues::campaign(options, channels, meter).await,
+        Case::Lock | Case::Campaign => queues::run(bench).await,
         Case::Proclaim => elections::proclaim(bench).await,
         Case::Observe => elections::observe(bench).await,
         Case::Watch => watch::one_key(bench).await,
@@ -44,13 +42,18 @@ pub async fn run(bench: &Bench) -> Result<Measurement, BenchError> {
     }
 }
 
-/// Creates `options.clients` clients by calling `client` with each index, and runs them in a closed loop.
-pub async fn drive<C: Client>(
-    options: &Options,
-    meter: &CpuMeter,
-    client: impl FnMut(usize) -> C,
-) -> Result<Measurement, BenchError> {
-    let clients = (0..options.clients as usize).map(client).collect();
-    let plan = options.plan();
-    closed_loop(clients, &plan, Arc::new(plan.window()), meter).await
+impl Bench {
+    /// Runs `clients` in a closed loop.
+    pub async fn drive(
+        &self,
+        clients: impl IntoIterator<Item = impl Client>,
+    ) -> Result<Measurement, BenchError> {
+        let plan = self.options.plan();
+        closed_loop(Vec::from_iter(clients), &plan, Arc::new(plan.window()), &self.meter).await
+    }
+
+    /// The numbers of the clients.
+    pub fn clients(&self) -> std::ops::Range<usize> {
+        0..self.options.clients as usize
+    }
 }

@@ -4,24 +4,18 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::stream::{self, StreamExt, TryStreamExt};
 use tonic::Status;
 
 use super::cases::Bench;
-use super::channels::Channels;
 use super::connection::Connection;
-use super::keys::{KeySpace, value};
+use super::keys::{KeySpace, put, value};
 use super::load::Measurement;
 use super::tally::{Tally, Window};
 use super::watch::Watch;
 use super::{BenchError, preparing};
+use holdfast_messages::pb::etcdserverpb::RangeRequest;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
-use holdfast_messages::pb::etcdserverpb::{PutRequest, RangeRequest};
-
-/// Concurrent puts while the history is written.
-const PUTS_IN_FLIGHT: usize = 64;
 
 /// The watch is given up after this time without an event.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,7 +24,9 @@ pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measureme
     let keys = KeySpace::named(options, "history");
     let failed = preparing("writing the history");
     if keys.count_existing(channels).await.map_err(failed)? != keys.count {
-        write(&keys, channels, &value(options)).await.map_err(failed)?;
+        let value = value(options);
+        let write = |channel, number| put(channel, keys.key(number), &value, 0);
+        channels.call_each(0..keys.count, write).await.map_err(failed)?;
     }
     let start_revision = first_revision(channels.for_client(0), &keys).await.map_err(failed)?;
 
@@ -45,16 +41,6 @@ pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measureme
     let cpu = meter.read()?.since(before);
     let elapsed = tally.last.map_or(Duration::ZERO, |last| last - window.opens_at);
     Ok(Measurement { tally, elapsed, cpu, extra_metrics: Default::default() })
-}
-
-/// Puts each key once, in any order.
-async fn write(keys: &KeySpace, channels: &Channels, value: &Bytes) -> Result<(), Status> {
-    let puts = (0..keys.count).map(|number| {
-        let mut kv = KvClient::new(channels.for_client(number as usize));
-        let (key, value) = (keys.key(number), value.clone());
-        async move { kv.put(PutRequest { key, value, ..PutRequest::default() }).await.map(drop) }
-    });
-    stream::iter(puts).map(Ok).try_for_each_concurrent(PUTS_IN_FLIGHT, |put| put).await
 }
 
 async fn first_revision(channel: Connection, keys: &KeySpace) -> Result<i64, Status> {

@@ -1,6 +1,8 @@
 //! The connections of a benchmark.
 
+use futures::stream::{self, StreamExt, TryStreamExt};
 use http::HeaderValue;
+use tonic::Status;
 
 use super::connection::Connection;
 use super::{BenchError, Case, Options, preparing};
@@ -9,6 +11,9 @@ use crate::cli::client::endpoints::CALL_TIMEOUT;
 use holdfast_messages::pb::etcdserverpb::StatusRequest;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_server::tls::TlsOptions;
+
+/// Concurrent calls before and after a measurement.
+pub const CALLS_IN_FLIGHT: usize = 64;
 
 /// Open connections, distributed evenly over the endpoints.
 pub struct Channels {
@@ -60,6 +65,18 @@ impl Channels {
     /// The connection of client number `client`.
     pub fn for_client(&self, client: usize) -> Connection {
         self.channels[client % self.channels.len()].clone()
+    }
+
+    /// Prepares or cleans up with one `call` for each of `items`, a few at a time, distributed over all connections. Returns
+    /// the results in order, or the first error.
+    pub async fn call_each<I, T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        items: impl IntoIterator<Item = I>,
+        call: impl Fn(Connection, I) -> F,
+    ) -> Result<Vec<T>, Status> {
+        let calls =
+            stream::iter(items).enumerate().map(|(at, item)| call(self.for_client(at), item));
+        calls.buffered(CALLS_IN_FLIGHT).try_collect().await
     }
 
     pub fn len(&self) -> usize {

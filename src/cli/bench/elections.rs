@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use tonic::{Status, Streaming};
 
-use super::cases::{Bench, drive};
+use super::cases::Bench;
 use super::connection::Connection;
 use super::fan_out::{FanOut, Feed, Receiver, stamped, stamps};
 use super::keys::value;
@@ -18,20 +18,29 @@ use super::{BenchError, preparing};
 use holdfast_base::sync::locked;
 use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
 use holdfast_messages::pb::v3electionpb::{
-    CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    CampaignRequest, LeaderRequest, LeaderResponse, ProclaimRequest,
 };
-
-/// Makes the holder of `lease` the leader of an election without other candidates.
-async fn elect(channel: Connection, name: Bytes, lease: i64) -> Result<LeaderKey, BenchError> {
-    let failed = preparing("campaigning");
-    let request = CampaignRequest { name, lease, value: stamped(&[0], 0) };
-    let response = ElectionClient::new(channel).campaign(request).await.map_err(failed)?;
-    response.into_inner().leader.ok_or_else(|| failed(Status::internal("a response without a key")))
-}
 
 struct Leader {
     elections: ElectionClient<Connection>,
     request: ProclaimRequest,
+}
+
+impl Leader {
+    /// Makes the holder of `lease` the leader of an election without other candidates. It will proclaim `value`.
+    async fn elect(
+        channel: Connection,
+        name: Bytes,
+        lease: i64,
+        value: &Bytes,
+    ) -> Result<Leader, BenchError> {
+        let mut elections = ElectionClient::new(channel);
+        let request = CampaignRequest { name, lease, value: stamped(&[0], 0) };
+        let response = elections.campaign(request).await.map_err(preparing("campaigning"))?;
+        let request =
+            ProclaimRequest { leader: response.into_inner().leader, value: value.clone() };
+        Ok(Leader { elections, request })
+    }
 }
 
 impl Client for Leader {
@@ -40,23 +49,19 @@ impl Client for Leader {
     }
 }
 
-pub async fn proclaim(
-    Bench { options, channels, meter }: &Bench,
-) -> Result<Measurement, BenchError> {
-    let clients = options.clients as usize;
-    let leases = Leases::grant(channels, clients).await?;
-    let value = value(options);
-    let mut leaders = Vec::with_capacity(clients);
-    for number in 0..clients {
+pub async fn proclaim(bench: &Bench) -> Result<Measurement, BenchError> {
+    let Bench { options, channels, .. } = bench;
+    let leases = Leases::grant(channels, bench.clients().len()).await?;
+    let (value, mut leaders) = (value(options), Vec::new());
+    for number in bench.clients() {
         // One election per client, whatever `--names` says, because a second candidate would wait.
         let name = format!("{}/proclaim/{number:06}", options.prefix).into();
-        leaders.push(elect(channels.for_client(number), name, leases.for_client(number)).await?);
+        leaders.push(
+            Leader::elect(channels.for_client(number), name, leases.for_client(number), &value)
+                .await?,
+        );
     }
-    let mut measurement = drive(options, meter, |number| Leader {
-        elections: ElectionClient::new(channels.for_client(number)),
-        request: ProclaimRequest { leader: Some(leaders[number].clone()), value: value.clone() },
-    })
-    .await?;
+    let mut measurement = bench.drive(leaders).await?;
     measurement.tally.errors.merge(&leases.revoke(channels).await);
     Ok(measurement)
 }
@@ -101,7 +106,7 @@ pub async fn observe(bench: &Bench) -> Result<Measurement, BenchError> {
     let observers = options.clients as usize;
     let leases = Leases::grant(channels, 1).await?;
     let (name, channel) = (name(options, "observed", 0), channels.for_client(observers));
-    let leader = Some(elect(channel.clone(), name.clone(), leases.for_client(0)).await?);
+    let leader = Leader::elect(channel, name.clone(), leases.for_client(0), &Bytes::new()).await?;
     let mut fan_out = FanOut::new(bench);
     for number in 0..observers {
         let mut elections = ElectionClient::new(channels.for_client(number));
@@ -109,8 +114,6 @@ pub async fn observe(bench: &Bench) -> Result<Measurement, BenchError> {
         let responses = responses.map_err(preparing("observing"))?.into_inner();
         fan_out.spawn(|receiver| receive(responses, receiver));
     }
-    let request = ProclaimRequest { leader, value: Bytes::new() };
-    let leader = Leader { elections: ElectionClient::new(channel), request };
     let proclaimer =
         Proclaimer { leader, value_bytes: options.value_size, feed: fan_out.feed.clone() };
     let missed = |lag| u64::from(lag > 0);

@@ -61,7 +61,7 @@ async fn follow(session: Session, outages: Arc<Mutex<Outages>>) {
 
 /// A runtime that can vanish with all its connections, as the process of a client does.
 fn doomed_runtime() -> std::io::Result<(Handle, oneshot::Sender<()>)> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = crate::cli::runtime(1)?;
     let (handle, (end, ended)) = (runtime.handle().clone(), oneshot::channel());
     std::thread::Builder::new().spawn(move || runtime.block_on(ended))?;
     Ok((handle, end))

@@ -4,7 +4,6 @@
 //! Unlike real programs, a client sends the next renewal as soon as it has the answer, so the result is the
 //! maximum rate of renewals.
 
-use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -12,17 +11,11 @@ use tonic::{Status, Streaming};
 use super::cases::Bench;
 use super::channels::Channels;
 use super::connection::Connection;
-use super::leases::{grant_many, revoke_many};
-use super::load::{Client, Measurement, closed_loop};
+use super::leases::{UNRENEWED_TTL_SECONDS, grant_many, revoke_many};
+use super::load::{Client, Measurement};
 use super::{BenchError, preparing};
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
-
-/// Longer than any run, so that no lease expires while it waits for its next renewal.
-const TTL_SECONDS: i64 = 600;
-
-/// How many streams are opened concurrently.
-const OPENS_IN_FLIGHT: usize = 64;
 
 /// A stream that keeps one lease alive.
 pub struct KeepAlive {
@@ -64,19 +57,15 @@ impl Client for KeepAlive {
 
 /// Opens a stream for each lease, a few at a time, distributed over all connections.
 pub async fn open_all(channels: &Channels, ids: &[i64]) -> Result<Vec<KeepAlive>, BenchError> {
-    stream::iter(ids.iter().enumerate())
-        .map(|(client, &id)| KeepAlive::open(channels.for_client(client), id))
-        .buffered(OPENS_IN_FLIGHT)
-        .try_collect()
+    channels
+        .call_each(ids.iter().copied(), KeepAlive::open)
         .await
         .map_err(preparing("keeping a lease alive"))
 }
 
-pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measurement, BenchError> {
-    let ids = grant_many(channels, options.clients as usize, TTL_SECONDS).await?;
-    let clients = open_all(channels, &ids).await?;
-    let plan = options.plan();
-    let mut measurement = closed_loop(clients, &plan, plan.window().into(), meter).await?;
+pub async fn run(bench @ Bench { channels, .. }: &Bench) -> Result<Measurement, BenchError> {
+    let ids = grant_many(channels, bench.clients().len(), UNRENEWED_TTL_SECONDS).await?;
+    let mut measurement = bench.drive(open_all(channels, &ids).await?).await?;
     measurement.tally.errors.merge(&revoke_many(channels, &ids).await);
     Ok(measurement)
 }

@@ -7,6 +7,7 @@ use rand::{Rng, RngExt, SeedableRng};
 use tonic::Status;
 
 use super::channels::Channels;
+use super::connection::Connection;
 use super::{BenchError, Options, preparing};
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::{
@@ -101,6 +102,11 @@ fn random_bytes(seed: usize, length: usize) -> Bytes {
 
 pub fn seeded_rng(client: usize) -> SmallRng {
     SmallRng::seed_from_u64(client as u64)
+}
+
+pub async fn put(channel: Connection, key: Bytes, value: &Bytes, lease: i64) -> Result<(), Status> {
+    let request = PutRequest { key, value: value.clone(), lease, ..PutRequest::default() };
+    KvClient::new(channel).put(request).await.map(drop)
 }
 
 pub fn put_op(key: Bytes, value: &Bytes) -> RequestOp {

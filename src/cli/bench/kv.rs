@@ -8,7 +8,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use tonic::Status;
 
-use super::cases::{Bench, drive};
+use super::cases::Bench;
 use super::connection::Connection;
 use super::keys::{KeySpace, put_op, seeded_rng, value};
 use super::load::{Client, Measurement};
@@ -26,13 +26,15 @@ const TXN_PUTS: u32 = 10;
 /// After this many attempts, client libraries that implement optimistic changes give up.
 const CLIENT_ATTEMPT_LIMIT: u64 = 10;
 
-pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measurement, BenchError> {
+pub async fn run(
+    bench @ Bench { options, channels, .. }: &Bench,
+) -> Result<Measurement, BenchError> {
     let (keys, value) = (KeySpace::named(options, "key"), value(options));
     if !matches!(options.case, Case::Txn | Case::Txn10) {
         keys.fill(channels, &value).await?;
     }
     let stats = Arc::new(Stats::default());
-    let mut measurement = drive(options, meter, |number| Worker {
+    let workers = bench.clients().map(|number| Worker {
         case: options.case,
         kv: KvClient::new(channels.for_client(number)),
         keys: keys.clone(),
@@ -42,8 +44,8 @@ pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measureme
         own_key: keys.key(u32::try_from(number).unwrap_or(u32::MAX) % keys.count),
         known_revision: 0,
         stats: Arc::clone(&stats),
-    })
-    .await?;
+    });
+    let mut measurement = bench.drive(workers).await?;
     let operations = stats.operations.load(Ordering::Relaxed).max(1) as f64;
     let per_operation = |count: &AtomicU64| count.load(Ordering::Relaxed) as f64 / operations;
     let metrics = &mut measurement.extra_metrics;

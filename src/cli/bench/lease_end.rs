@@ -8,36 +8,27 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt, TryStreamExt};
 use tonic::Status;
 
 use super::cases::Bench;
 use super::keep_alive::{KeepAlive, open_all};
-use super::keys::value;
-use super::leases::{grant_many, revoke_many};
+use super::keys::{put, value};
+use super::leases::{UNRENEWED_TTL_SECONDS, grant_many, revoke_many};
 use super::load::{Client, Measurement};
 use super::tally::{Tally, Window};
 use super::watch::Watch;
 use super::{BenchError, preparing};
-use holdfast_messages::pb::etcdserverpb::PutRequest;
-use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::mvccpb::event::EventType;
 
 /// Long enough to put the keys and to open the streams before the final renewal.
 const TTL_SECONDS: i64 = 8;
 const TTL: Duration = Duration::from_secs(TTL_SECONDS as u64);
 
-/// The TTL of the leases that stay alive.
-const OTHERS_TTL_SECONDS: i64 = 600;
-
-/// Concurrent puts and renewals.
-const CALLS_IN_FLIGHT: usize = 64;
-
 /// How late a lease may end before the benchmark gives up.
 const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(20);
 
 pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measurement, BenchError> {
-    let others = grant_many(channels, options.others as usize, OTHERS_TTL_SECONDS).await?;
+    let others = grant_many(channels, options.others as usize, UNRENEWED_TTL_SECONDS).await?;
     let ids = grant_many(channels, options.clients as usize, TTL_SECONDS).await?;
     let streams = open_all(channels, &ids).await?;
     let key = |number: usize| Bytes::from(format!("{}/ending/{number:06}", options.prefix));
@@ -47,23 +38,11 @@ pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measureme
         .await
         .map_err(preparing("opening the watch"))?;
     let value = value(options);
-    let puts = ids.iter().enumerate().map(|(number, &lease)| {
-        let (mut kv, key, value) =
-            (KvClient::new(channels.for_client(number)), key(number), value.clone());
-        async move { kv.put(PutRequest { key, value, lease, ..PutRequest::default() }).await }
-    });
-    stream::iter(puts)
-        .buffer_unordered(CALLS_IN_FLIGHT)
-        .try_for_each(|_| async { Ok(()) })
-        .await
-        .map_err(preparing("putting a key"))?;
+    let attach = |channel, number| put(channel, key(number), &value, ids[number]);
+    channels.call_each(0..ids.len(), attach).await.map_err(preparing("putting a key"))?;
 
-    let renewed: Vec<Instant> = stream::iter(streams)
-        .map(renew)
-        .buffered(CALLS_IN_FLIGHT)
-        .try_collect()
-        .await
-        .map_err(preparing("renewing a lease"))?;
+    let renewed = channels.call_each(streams, |_, stream| renew(stream)).await;
+    let renewed = renewed.map_err(preparing("renewing a lease"))?;
     let deadlines: HashMap<Bytes, Instant> =
         renewed.iter().enumerate().map(|(number, sent)| (key(number), *sent + TTL)).collect();
 

@@ -4,32 +4,29 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt, TryStreamExt};
+use futures::stream::{self, StreamExt};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::IntervalStream;
 use tonic::Status;
 
-use super::cases::{Bench, drive};
+use super::cases::Bench;
 use super::channels::Channels;
 use super::connection::Connection;
-use super::keys::value;
+use super::keys::{put, value};
 use super::load::{Client, Measurement};
 use super::tally::Errors;
 use super::{BenchError, Case, preparing};
 use holdfast_base::sync::locked;
-use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
 };
 
 const TTL_SECONDS: i64 = 60;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Concurrent grants or revocations.
-const CALLS_IN_FLIGHT: usize = 64;
 /// Longer than a benchmark, so that no lease expires during it.
-const UNRENEWED_TTL_SECONDS: i64 = 600;
+pub const UNRENEWED_TTL_SECONDS: i64 = 600;
 /// Keys attached to each lease in `lease-cycle`.
 const KEYS_PER_LEASE: u32 = 10;
 
@@ -44,16 +41,16 @@ impl Client for Grant {
     async fn run_operation(&mut self) -> Result<(), Status> {
         let lease = grant(self.channel.clone(), UNRENEWED_TTL_SECONDS).await?;
         let Some(keys) = &self.keys else { return Ok(()) };
-        let mut kv = KvClient::new(self.channel.clone());
         for key in keys {
-            let (key, value) = (key.clone(), self.value.clone());
-            kv.put(PutRequest { key, value, lease, ..PutRequest::default() }).await?;
+            put(self.channel.clone(), key.clone(), &self.value, lease).await?;
         }
         revoke(self.channel.clone(), lease).await
     }
 }
 
-pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measurement, BenchError> {
+pub async fn run(
+    bench @ Bench { options, channels, .. }: &Bench,
+) -> Result<Measurement, BenchError> {
     let value = value(options);
     let client = |number| {
         let key = |n| format!("{}/cycle/{number:06}/{n:02}", options.prefix).into();
@@ -61,7 +58,7 @@ pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measureme
             (options.case == Case::LeaseCycle).then(|| (0..KEYS_PER_LEASE).map(key).collect());
         Grant { channel: channels.for_client(number), keys, value: value.clone() }
     };
-    drive(options, meter, client).await
+    bench.drive(bench.clients().map(client)).await
 }
 
 /// The leases of a run. Dropping them stops the renewals, and the leases expire.
@@ -112,21 +109,13 @@ pub async fn grant_many(
     count: usize,
     ttl_seconds: i64,
 ) -> Result<Vec<i64>, BenchError> {
-    stream::iter(0..count)
-        .map(|client| grant(channels.for_client(client), ttl_seconds))
-        .buffered(CALLS_IN_FLIGHT)
-        .try_collect()
-        .await
-        .map_err(preparing("granting a lease"))
+    let granted = channels.call_each(0..count, |channel, _| grant(channel, ttl_seconds));
+    granted.await.map_err(preparing("granting a lease"))
 }
 
 /// Revokes leases, a few at a time, until the first error. Returns the errors.
 pub async fn revoke_many(channels: &Channels, ids: &[i64]) -> Errors {
-    let revoked = stream::iter(ids.iter().enumerate())
-        .map(|(client, &id)| revoke(channels.for_client(client), id))
-        .buffer_unordered(CALLS_IN_FLIGHT)
-        .try_collect::<()>()
-        .await;
+    let revoked = channels.call_each(ids.iter().copied(), revoke).await;
     let mut errors = Errors::default();
     if let Err(status) = revoked {
         errors.add_kind(format!("revoking a lease: {}", status.message()), 1);

@@ -35,7 +35,6 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use holdfast_common::secrets::hide;
-use tokio::runtime::{Builder, Runtime};
 
 use super::cluster::ClusterOptions;
 use super::duration;
@@ -252,7 +251,8 @@ fn preparing(what: &'static str) -> impl Fn(tonic::Status) -> BenchError + Copy 
 ///
 /// Succeeds if at least one operation has succeeded, even if others have failed.
 pub fn run(options: &Options) -> ExitCode {
-    let report = runtime(options).and_then(|runtime| {
+    let runtime = super::runtime(options.threads as usize).map_err(BenchError::Runtime);
+    let report = runtime.and_then(|runtime| {
         let report = runtime.block_on(measure(options));
         // Dropping it would wait for name look-ups, which can hang.
         runtime.shutdown_background();
@@ -272,18 +272,6 @@ pub fn run(options: &Options) -> ExitCode {
             ExitCode::FAILURE
         }
     }
-}
-
-fn runtime(options: &Options) -> Result<Runtime, BenchError> {
-    let mut builder = match options.threads {
-        1 => Builder::new_current_thread(),
-        _ => Builder::new_multi_thread(),
-    };
-    builder
-        .worker_threads(options.threads as usize)
-        .enable_all()
-        .build()
-        .map_err(BenchError::Runtime)
 }
 
 async fn measure(options: &Options) -> Result<Report, BenchError> {

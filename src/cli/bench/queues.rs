@@ -1,24 +1,23 @@
-//! The benchmarks `lock` and `campaign`: join a queue, reach its front, and leave.
+//! The benchmarks `lock`, `campaign` and `session-lock`: join a queue, reach its front, and leave.
 //!
 //! If several clients share a name, they also measure the *hand-over*: the time from one holder sending Unlock or
 //! Resign to the next holder receiving its grant. During that time no client holds the lock, however many wait.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tonic::Status;
 
-use super::cases::drive;
-use super::channels::Channels;
+use super::cases::Bench;
 use super::connection::Connection;
-use super::cpu::CpuMeter;
 use super::keys::value;
 use super::leases::Leases;
 use super::load::{Client, Measurement};
 use super::tally::Tally;
-use super::{BenchError, Options};
+use super::{BenchError, Case, Options};
+use holdfast_base::sync::locked;
 use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
 use holdfast_messages::pb::v3electionpb::{CampaignRequest, ResignRequest};
 use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
@@ -34,7 +33,7 @@ fn names(options: &Options) -> usize {
 }
 
 /// When each lock or election was last released, and the durations of all hand-overs.
-pub struct HandOvers {
+struct HandOvers {
     opens_at: Instant,
     released_at: Vec<Mutex<Option<Instant>>>,
     took: Mutex<Histogram<u64>>,
@@ -42,7 +41,7 @@ pub struct HandOvers {
 
 impl HandOvers {
     /// Returns `None` if no client waits for another.
-    pub fn new(options: &Options) -> Option<Arc<HandOvers>> {
+    fn new(options: &Options) -> Option<Arc<HandOvers>> {
         let names = names(options);
         (names < options.clients as usize).then(|| {
             Arc::new(HandOvers {
@@ -54,12 +53,12 @@ impl HandOvers {
     }
 
     /// Records that client `number` is about to send Unlock or Resign.
-    pub fn record_release(&self, number: usize) {
+    fn record_release(&self, number: usize) {
         *locked(&self.released_at[number % self.released_at.len()]) = Some(Instant::now());
     }
 
     /// Records that client `number` has become the holder, which completes a hand-over.
-    pub fn record_acquire(&self, number: usize) {
+    fn record_acquire(&self, number: usize) {
         let released_at = locked(&self.released_at[number % self.released_at.len()]).take();
         if let Some(released_at) = released_at.filter(|released_at| *released_at >= self.opens_at) {
             let took = u64::try_from(released_at.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -67,7 +66,7 @@ impl HandOvers {
         }
     }
 
-    pub fn add_metrics(&self, measurement: &mut Measurement) {
+    fn add_metrics(&self, measurement: &mut Measurement) {
         let took = locked(&self.took);
         let ms = |quantile| took.value_at_quantile(quantile) as f64 / 1_000.0;
         measurement.extra_metrics.insert("hand_over_p50_ms", ms(0.5));
@@ -75,27 +74,46 @@ impl HandOvers {
     }
 }
 
-pub fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// How a client takes its turn.
+pub enum Turn {
+    Lock(LockClient<Connection>, LockRequest),
+    Campaign(ElectionClient<Connection>, CampaignRequest),
+    Session(holdfast_client::Client, Bytes),
 }
 
-struct Lock {
+struct Contender {
     number: usize,
-    locks: LockClient<Connection>,
-    request: LockRequest,
+    turn: Turn,
     granted_at: Option<Instant>,
     hand_overs: Option<Arc<HandOvers>>,
 }
 
-impl Client for Lock {
+impl Client for Contender {
     async fn run_operation(&mut self) -> Result<(), Status> {
-        let key = self.locks.lock(self.request.clone()).await?.into_inner().key;
-        self.granted_at = Some(Instant::now());
-        if let Some(hand_overs) = &self.hand_overs {
-            hand_overs.record_acquire(self.number);
-            hand_overs.record_release(self.number);
+        let hand_over = || {
+            if let Some(hand_overs) = &self.hand_overs {
+                hand_overs.record_acquire(self.number);
+                hand_overs.record_release(self.number);
+            }
+        };
+        match &mut self.turn {
+            Turn::Lock(locks, request) => {
+                let key = locks.lock(request.clone()).await?.into_inner().key;
+                self.granted_at = Some(Instant::now());
+                hand_over();
+                locks.unlock(UnlockRequest { key }).await?;
+            }
+            Turn::Campaign(elections, request) => {
+                let leader = elections.campaign(request.clone()).await?.into_inner().leader;
+                hand_over();
+                elections.resign(ResignRequest { leader }).await?;
+            }
+            Turn::Session(session, name) => {
+                let held = session.lock(name).acquire().await;
+                let _held = held.map_err(|error| Status::unavailable(error.to_string()))?;
+                hand_over();
+            }
         }
-        self.locks.unlock(UnlockRequest { key }).await?;
         Ok(())
     }
 
@@ -104,72 +122,39 @@ impl Client for Lock {
     }
 }
 
-pub async fn lock(
-    options: &Options,
-    channels: &Channels,
-    meter: &CpuMeter,
+/// Measures clients that each take their `turn` again and again.
+pub async fn contend(
+    bench: &Bench,
+    turn: impl Fn(usize) -> Turn,
 ) -> Result<Measurement, BenchError> {
-    let leases = Leases::grant(channels, options.clients as usize).await?;
-    let hand_overs = HandOvers::new(options);
-    let mut measurement = drive(options, meter, |number| Lock {
+    let hand_overs = HandOvers::new(&bench.options);
+    let contenders = bench.clients().map(|number| Contender {
         number,
-        locks: LockClient::new(channels.for_client(number)),
+        turn: turn(number),
         granted_at: None,
-        request: LockRequest {
-            name: name(options, "lock", number),
-            lease: leases.for_client(number),
-        },
         hand_overs: hand_overs.clone(),
-    })
-    .await?;
+    });
+    let mut measurement = bench.drive(contenders).await?;
     if let Some(hand_overs) = hand_overs {
         hand_overs.add_metrics(&mut measurement);
     }
-    measurement.tally.errors.merge(&leases.revoke(channels).await);
     Ok(measurement)
 }
 
-struct Campaign {
-    number: usize,
-    elections: ElectionClient<Connection>,
-    request: CampaignRequest,
-    hand_overs: Option<Arc<HandOvers>>,
-}
-
-impl Client for Campaign {
-    async fn run_operation(&mut self) -> Result<(), Status> {
-        let response = self.elections.campaign(self.request.clone()).await?.into_inner();
-        if let Some(hand_overs) = &self.hand_overs {
-            hand_overs.record_acquire(self.number);
-            hand_overs.record_release(self.number);
-        }
-        self.elections.resign(ResignRequest { leader: response.leader }).await?;
-        Ok(())
-    }
-}
-
-pub async fn campaign(
-    options: &Options,
-    channels: &Channels,
-    meter: &CpuMeter,
+pub async fn run(
+    bench @ Bench { options, channels, .. }: &Bench,
 ) -> Result<Measurement, BenchError> {
-    let leases = Leases::grant(channels, options.clients as usize).await?;
-    let value = value(options);
-    let hand_overs = HandOvers::new(options);
-    let mut measurement = drive(options, meter, |number| Campaign {
-        number,
-        elections: ElectionClient::new(channels.for_client(number)),
-        request: CampaignRequest {
-            name: name(options, "election", number),
-            lease: leases.for_client(number),
-            value: value.clone(),
-        },
-        hand_overs: hand_overs.clone(),
-    })
-    .await?;
-    if let Some(hand_overs) = hand_overs {
-        hand_overs.add_metrics(&mut measurement);
-    }
+    let (leases, value) = (Leases::grant(channels, bench.clients().len()).await?, value(options));
+    let turn = |number| {
+        let (channel, lease) = (channels.for_client(number), leases.for_client(number));
+        if options.case == Case::Lock {
+            let request = LockRequest { name: name(options, "lock", number), lease };
+            return Turn::Lock(LockClient::new(channel), request);
+        }
+        let (name, value) = (name(options, "election", number), value.clone());
+        Turn::Campaign(ElectionClient::new(channel), CampaignRequest { name, lease, value })
+    };
+    let mut measurement = contend(bench, turn).await?;
     measurement.tally.errors.merge(&leases.revoke(channels).await);
     Ok(measurement)
 }

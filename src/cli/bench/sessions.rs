@@ -2,22 +2,15 @@
 //!
 //! A task asks again without waiting for its release. Its next grant shows that the release was committed.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use holdfast_client::Client as Session;
 use tokio::runtime::Handle;
-use tonic::Status;
 
-use super::cases::{Bench, drive};
-use super::channels::Channels;
-use super::load::{Client, Measurement};
-use super::queues::{HandOvers, name};
+use super::cases::Bench;
+use super::channels::{CALLS_IN_FLIGHT, Channels};
+use super::load::Measurement;
+use super::queues::{Turn, contend, name};
 use super::{BenchError, Options};
-
-/// How many sessions are opened or closed at a time.
-const CALLS_IN_FLIGHT: usize = 64;
 
 /// Opens `count` sessions that begin at the endpoints in turn. Without a `runtime`, each has its own thread.
 pub async fn open(
@@ -44,40 +37,15 @@ pub async fn open(
     Ok(opened.buffered(CALLS_IN_FLIGHT).try_collect().await?)
 }
 
-struct Lock {
-    number: usize,
-    session: Session,
-    name: Bytes,
-    hand_overs: Option<Arc<HandOvers>>,
-}
-
-impl Client for Lock {
-    async fn run_operation(&mut self) -> Result<(), Status> {
-        let held = self.session.lock(&self.name).acquire().await;
-        let _held = held.map_err(|error| Status::unavailable(error.to_string()))?;
-        if let Some(hand_overs) = &self.hand_overs {
-            hand_overs.record_acquire(self.number);
-            hand_overs.record_release(self.number);
-        }
-        Ok(())
-    }
-}
-
-pub async fn lock(Bench { options, channels, meter }: &Bench) -> Result<Measurement, BenchError> {
+pub async fn lock(
+    bench @ Bench { options, channels, .. }: &Bench,
+) -> Result<Measurement, BenchError> {
     // One session is set up as in an application. More share the generator's threads.
     let runtime = (channels.wanted > 1).then(Handle::current);
     let sessions = open(options, channels, channels.wanted, runtime.as_ref()).await?;
-    let hand_overs = HandOvers::new(options);
-    let mut measurement = drive(options, meter, |number| Lock {
-        number,
-        session: sessions[number % sessions.len()].clone(),
-        name: name(options, "lock", number),
-        hand_overs: hand_overs.clone(),
-    })
-    .await?;
-    if let Some(hand_overs) = hand_overs {
-        hand_overs.add_metrics(&mut measurement);
-    }
+    let session = |number: usize| sessions[number % sessions.len()].clone();
+    let turn = |number| Turn::Session(session(number), name(options, "lock", number));
+    let mut measurement = contend(bench, turn).await?;
     let mut closed = stream::iter(&sessions).map(Session::close).buffer_unordered(CALLS_IN_FLIGHT);
     while let Some(result) = closed.next().await {
         if let Err(error) = result {
