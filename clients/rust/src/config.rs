@@ -44,7 +44,7 @@ pub const TWO_PASSWORDS: &str = "HOLDFAST_PASSWORD_FILE conflicts with a passwor
 #[must_use]
 pub struct Config {
     settings: Settings,
-    grace: Grace,
+    pub(crate) grace: Grace,
     has_default_ttl: bool,
     tls: Tls,
     requires_tls: bool,
@@ -222,11 +222,7 @@ impl Config {
     /// How long cancelled work may take to stop: without renewals, a lock counts as lost this long before its lease
     /// can end. The default is a fifth of the granted TTL, and the most is half.
     pub fn grace(self, grace: Duration) -> Config {
-        self.with_grace(Grace::new(move |_| grace))
-    }
-
-    pub(crate) fn with_grace(self, grace: Grace) -> Config {
-        Config { grace, ..self }
+        Config { grace: Grace::new(move |_| grace), ..self }
     }
 
     /// The time limit of calls that wait for no other client, such as connecting, a try and a put. The default is
@@ -329,38 +325,25 @@ impl Config {
             self.settings.endpoints = vec![member];
             self.connector = None;
         }
-        let Config {
-            mut settings,
-            grace,
-            has_default_ttl,
-            tls,
-            requires_tls,
-            login,
-            shared_login,
-            has_listed_order,
-            connector,
-            clock,
-            runtime,
-        } = self;
-        settings.grace = grace.for_ttl(settings.ttl);
-        check(&settings)?;
-        let scheme = if requires_tls || tls != Tls::default() { "https" } else { "http" };
-        let urls = urls(&settings.endpoints, scheme)?;
+        self.settings.grace = self.grace.for_ttl(self.settings.ttl);
+        check(&self.settings)?;
+        let scheme = if self.requires_tls || self.tls != Tls::default() { "https" } else { "http" };
+        let urls = urls(&self.settings.endpoints, scheme)?;
         // The streams of the application's connector may work only on its runtime, as in a simulation.
-        let has_worker = runtime.is_none() || connector.is_none();
-        let connector = connector.map_or_else(|| tls.connector(&urls), Ok)?;
+        let has_worker = self.runtime.is_none() || self.connector.is_none();
+        let connector = self.connector.map_or_else(|| self.tls.connector(&urls), Ok)?;
         Client::start(Setup {
-            settings,
-            grace,
-            has_default_ttl,
+            settings: self.settings,
+            grace: self.grace,
+            has_default_ttl: self.has_default_ttl,
             urls,
             scheme,
             connector,
-            login: login.transpose()?,
-            shared_login,
-            has_listed_order,
-            clock,
-            runtime,
+            login: self.login.transpose()?,
+            shared_login: self.shared_login,
+            has_listed_order: self.has_listed_order,
+            clock: self.clock,
+            runtime: self.runtime,
             has_worker,
         })
     }

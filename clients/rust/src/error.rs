@@ -221,23 +221,20 @@ pub struct Busy {
 
 impl fmt::Display for Busy {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, holder) = (String::from_utf8_lossy(&self.name), Holder(self.holder.as_ref()));
+        let (name, holder) =
+            (String::from_utf8_lossy(&self.name), holder_text(self.holder.as_ref()));
         write!(formatter, "lock {name:?} is busy: {holder}")
     }
 }
 
 /// Says who holds a lock.
-pub(crate) struct Holder<'a>(pub Option<&'a pb::Place>);
-
-impl fmt::Display for Holder<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(pb::Place { owner, lease, token, .. }) = self.0 else {
-            return formatter.write_str("its holder is unknown");
-        };
-        match owner.is_empty() {
-            true => write!(formatter, "it is held by lease {lease:x} (token {token})"),
-            false => write!(formatter, "it is held by {} (token {token})", owner.escape_debug()),
-        }
+pub(crate) fn holder_text(holder: Option<&pb::Place>) -> String {
+    let Some(pb::Place { owner, lease, token, .. }) = holder else {
+        return "its holder is unknown".to_owned();
+    };
+    match owner.is_empty() {
+        true => format!("it is held by lease {lease:x} (token {token})"),
+        false => format!("it is held by {} (token {token})", owner.escape_debug()),
     }
 }
 

@@ -93,7 +93,7 @@ impl Reporter {
                     *self = Reporter::default();
                 }
                 self.highest = self.highest.max(token);
-                events.emit(Level::Debug, "granted", format_args!("granted {}", Shown(granted)));
+                events.emit(Level::Debug, "granted", format_args!("granted {}", shown(granted)));
             }
             (Update::Lost(loss), Some(Ok((_, granted))))
                 if !matches!(loss.cause, Cause::Released | Cause::Closed) =>
@@ -101,34 +101,27 @@ impl Reporter {
                 events.emit(
                     Level::Error,
                     "lost",
-                    format_args!("lost {}: {:?}", Shown(granted), loss.reason),
+                    format_args!("lost {}: {:?}", shown(granted), loss.reason),
                 );
             }
             (Update::Left(_), Some(Ok((_, granted)))) => {
-                events.emit(Level::Debug, "released", format_args!("released {}", Shown(granted)));
+                events.emit(Level::Debug, "released", format_args!("released {}", shown(granted)));
             }
             _ => {}
         }
     }
 }
 
-pub(crate) struct ShownName<'a>(pub &'a [u8]);
-
-impl fmt::Display for ShownName<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = self.0.get(..MAX_SHOWN_BYTES).unwrap_or(self.0);
-        let rest = if shown.len() < self.0.len() { "..." } else { "" };
-        write!(formatter, "{:?}{rest}", String::from_utf8_lossy(shown))
-    }
+pub(crate) fn shown_name(name: &[u8]) -> String {
+    let shown = name.get(..MAX_SHOWN_BYTES).unwrap_or(name);
+    let rest = if shown.len() < name.len() { "..." } else { "" };
+    format!("{:?}{rest}", String::from_utf8_lossy(shown))
 }
 
-struct Shown<'a>(&'a Granted);
-
-impl fmt::Display for Shown<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for place in &self.0.places {
-            write!(formatter, "{} ", ShownName(&place.name))?;
-        }
-        write!(formatter, "with token {}", self.0.token)
-    }
+/// Costs nothing unless the event is logged.
+fn shown(granted: &Granted) -> impl fmt::Display {
+    fmt::from_fn(|formatter| {
+        granted.places.iter().try_for_each(|it| write!(formatter, "{} ", shown_name(&it.name)))?;
+        write!(formatter, "with token {}", granted.token)
+    })
 }

@@ -292,7 +292,7 @@ impl Grant {
 
     /// Reports progress to the [watchdog](crate::Config::watchdog).
     pub fn progress(&self) {
-        self.view.session.handle(Event::Progress(self.view.ticket));
+        self.view.handle(Event::Progress);
     }
 
     /// Turns all names into read locks, which keep their position and token. Finish all writes first.
@@ -367,20 +367,12 @@ impl fmt::Debug for Ticket {
 impl View {
     /// Makes the guards invalid. The queue entries stay until the last one is dropped.
     pub fn stop(&self) {
-        self.stop_for(Cause::Released);
+        self.handle(|ticket| Event::Stop(ticket, Loss::new(Cause::Released)));
     }
 
-    /// Does nothing if the hold has ended before.
-    pub fn stop_for(&self, cause: Cause) {
-        self.session.handle(Event::Stop(self.ticket, Loss::new(cause)));
-    }
-
-    pub fn note_finished(&self) {
-        self.session.note_finished(self.ticket);
-    }
-
-    pub fn note_exit(&self, code: u8) {
-        self.session.handle(Event::Exited(self.ticket, code));
+    /// Passes an event about this request to the machine.
+    pub fn handle(&self, event: impl FnOnce(machine::Ticket) -> Event) {
+        self.session.handle(event(self.ticket));
     }
 
     pub async fn wait_for<T>(&self, read: impl Fn(&State) -> Option<T>) -> T {

@@ -23,7 +23,7 @@ use tonic_prost::ProstCodec;
 use crate::error::{CLUSTER, Error, NO_BEGIN, root_cause};
 use crate::login::{Login, TOKEN, Token};
 use crate::pb::etcd::TxnResponse;
-use crate::pb::holdfast::{Reason, SessionRequest, SessionResponse};
+use crate::pb::holdfast::Reason;
 use crate::route::{Dialer, UNRESOLVED};
 
 /// Above the largest value that a cluster stores.
@@ -150,16 +150,8 @@ impl Connection {
         self.is_spent.load(Ordering::Relaxed)
     }
 
-    /// Opens `Locks/Session`, and returns when a member has accepted the call.
-    pub async fn session(
-        &self,
-        metadata: MetadataMap,
-        requests: impl Stream<Item = SessionRequest> + Send + 'static,
-    ) -> Result<BoxStream<'static, Result<SessionResponse, Status>>, Status> {
-        self.streaming("/holdfast.v1.Locks/Session", metadata, requests.boxed()).await
-    }
-
-    async fn streaming<Q, A>(
+    /// Returns when a member has accepted the call.
+    pub async fn streaming<Q, A>(
         &self,
         path: &'static str,
         metadata: MetadataMap,

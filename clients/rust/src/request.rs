@@ -46,10 +46,6 @@ impl Request {
         Request { client, wish: Wish::default(), role: Role::Job, site: Location::caller() }
     }
 
-    pub(crate) fn patient(self) -> Request {
-        Request { role: Role::PatientJob, ..self }
-    }
-
     pub(crate) fn standby(mut self) -> Request {
         (self.wish.persistent, self.wish.is_endless) = (true, true);
         Request { role: Role::Standby, ..self }

@@ -17,48 +17,53 @@ pub use crate::password::Password;
 pub use crate::route::with_default_port;
 pub use crate::system::boot_time;
 
+use crate::machine::{Event, Grace};
+use crate::work::Role;
+use crate::{Cause, Client, Closed, Config, Error, Grant, Held, Loss, Request};
+
 /// Ends a hold whose job the command has stopped by its own clock, so that its release is reported as a loss. Does
 /// nothing if the hold has ended before.
-pub fn give_up(grant: &crate::Grant) {
-    grant.view.stop_for(crate::Cause::Unconfirmed);
+pub fn give_up(grant: &Grant) {
+    grant.view.handle(|ticket| Event::Stop(ticket, Loss::new(Cause::Unconfirmed)));
 }
 
 /// Notes that the job of a hold has ended by itself, so that no later outage is reported as a loss.
-pub fn note_finished(grant: &crate::Grant) {
-    grant.view.note_finished();
+pub fn note_finished(grant: &Grant) {
+    grant.view.handle(Event::Finished);
 }
 
 /// Releases the only hold of `client` and closes it, without waiting in between, so that the cluster needs one commit.
 pub async fn release_and_close(
-    client: &crate::Client,
-    held: crate::Held,
+    client: &Client,
+    held: Held,
     exit_code: Option<u8>,
-) -> (Result<(), crate::Error>, Result<crate::Closed, crate::Error>) {
+) -> (Result<(), Error>, Result<Closed, Error>) {
     if let Some(code) = exit_code {
-        held.view.note_exit(code);
+        held.view.handle(|ticket| Event::Exited(ticket, code));
     }
     tokio::join!(biased; held.release(), client.close())
 }
 
 /// Whether the history of the locks has the exit code of [`release_and_close`].
-pub fn has_noted_exit(grant: &crate::Grant) -> bool {
+pub fn has_noted_exit(grant: &Grant) -> bool {
     grant.view.session.has_noted_exit()
 }
 
 /// Makes a request whose long wait is not logged, because the command reports that itself.
-pub fn patient(request: crate::Request) -> crate::Request {
-    request.patient()
+pub fn patient(request: Request) -> Request {
+    Request { role: Role::PatientJob, ..request }
 }
 
 /// Gives the library the grace of a command for each TTL. The command stops its job itself.
 pub fn with_grace(
-    config: crate::Config,
+    mut config: Config,
     for_ttl: impl Fn(std::time::Duration) -> std::time::Duration + Send + Sync + 'static,
-) -> crate::Config {
-    config.with_grace(crate::machine::Grace::new(for_ttl).supervised())
+) -> Config {
+    config.grace = Grace::new(for_ttl).supervised();
+    config
 }
 
-/// The steps of [`Client::once`](crate::Client::once), for a holder that supervises its work itself.
+/// The steps of [`Client::once`], for a holder that supervises its work itself.
 pub mod once {
     pub use crate::once::patience::Patience;
     pub use crate::once::start::{Start, Turn, begin, lost_after_wait};

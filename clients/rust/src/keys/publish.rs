@@ -13,7 +13,7 @@
 //! the value, and correct it on the condition that the key was not written since.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,18 +45,13 @@ const BATCH_BYTES: usize = 128 << 10;
 /// Long enough for both steps. A key outlives a client that ends between them by this much.
 const TEMPORARY_TTL_SECONDS: i64 = 10;
 
+#[derive(Default)]
 pub(crate) struct Published {
     /// Only the holder of the turn changes it.
     by_key: Mutex<BTreeMap<Bytes, Publication>>,
     /// Held while such a key is written. It has the lease of a step 1 that is in doubt.
     turn: tokio::sync::Mutex<Option<i64>>,
-    sweeper: Once,
-}
-
-impl Default for Published {
-    fn default() -> Published {
-        Published { by_key: Mutex::default(), turn: None.into(), sweeper: Once::new() }
-    }
+    sweeper: OnceLock<()>,
 }
 
 impl Published {
@@ -96,7 +91,7 @@ impl Client {
         let _turn = keys.turn().await?;
         let lease = keys.lease().await?;
         let start = || drop(session.worker().spawn(keep_present(session.clone(), lease)));
-        published.sweeper.call_once(start);
+        published.sweeper.get_or_init(start);
         // A write in doubt counts as applied, so no sweep brings an older value back.
         let publication =
             Publication { value: value.clone(), lease, rival: None, doubted_in: Some(lease) };

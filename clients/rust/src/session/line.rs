@@ -15,9 +15,10 @@ use crate::link::{Connection, LOGIN_EXPIRED, Link, with_token};
 use crate::login::{Login, Token};
 use crate::machine::{Event, Need};
 use crate::pb::holdfast::session_response::Response;
-use crate::pb::holdfast::{Reason, SessionRequest};
+use crate::pb::holdfast::{Reason, SessionRequest, SessionResponse};
 use crate::route::Purpose;
 
+const SESSION: &str = "/holdfast.v1.Locks/Session";
 /// The trailer by which a member asks for the next Attach on the same connection.
 const ATTACH_HERE: &str = "holdfast-attach-here";
 const CAN_MOVE: &str = "holdfast-can-move";
@@ -187,7 +188,12 @@ impl Session {
 
     async fn converse(&self, line: &mut Line, mut requests: Requests) -> Result<(), Status> {
         let requests = stream::poll_fn(move |context| requests.poll_recv(context));
-        let opening = line.link.connection.session(self.metadata(&line.token), requests);
+        let metadata = self.metadata(&line.token);
+        let opening = line.link.connection.streaming::<_, SessionResponse>(
+            SESSION,
+            metadata,
+            requests.boxed(),
+        );
         let mut responses = if line.need.is_voluntary() {
             // A stream that works is left only for a member that has a leader and room for the session.
             let responses = opening.await?;

@@ -310,10 +310,6 @@ impl Session {
         self.core().machine.has_noted_exit
     }
 
-    pub fn note_finished(&self, ticket: Ticket) {
-        self.handle(Event::Finished(ticket));
-    }
-
     pub fn handle(&self, event: Event) {
         self.handle_after(|| (), event);
     }

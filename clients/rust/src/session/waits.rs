@@ -14,8 +14,8 @@ use log::Level;
 use tokio::time::timeout;
 
 use super::{Core, Session};
-use crate::error::{Busy, Holder};
-use crate::events::ShownName;
+use crate::error::{Busy, holder_text};
+use crate::events::shown_name;
 use crate::flight::locked;
 use crate::machine::Ticket;
 use crate::pb::holdfast::{Lock, Place};
@@ -141,7 +141,7 @@ impl Lookup {
 
     fn warning(&self, obstacle: Option<&Busy>) -> String {
         let wanted = list(obstacle.map_or(&self.names[..], |it| std::slice::from_ref(&it.name)));
-        let holder = Holder(obstacle.and_then(|it| it.holder.as_ref()));
+        let holder = holder_text(obstacle.and_then(|it| it.holder.as_ref()));
         let Origin { site, enclosing, .. } = &*self.origin;
         let own = match &enclosing.names[..] {
             [] => String::new(),
@@ -155,7 +155,7 @@ impl Lookup {
 }
 
 fn list(names: &[Bytes]) -> String {
-    Vec::from_iter(names.iter().map(|name| ShownName(name).to_string())).join(" and ")
+    Vec::from_iter(names.iter().map(|name| shown_name(name))).join(" and ")
 }
 
 /// The reads of the last [`READ_LIFETIME`], oldest first.
