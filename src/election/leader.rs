@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use holdfast_fairness::budget::Charge;
 use holdfast_lock::locks::is_attached;
-use holdfast_mvcc::{Range, RangeReply, Record};
+use holdfast_mvcc::{Range, Record};
 use holdfast_node::Node;
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{Candidacy, names_request, queue_name, queue_range};
@@ -74,24 +74,16 @@ impl Candidates {
         name: &Bytes,
         revision: i64,
     ) -> Result<Option<(Candidates, i64)>, Failure> {
-        match node
-            .replica
-            .long_range(node.replica.view(), Range { revision, ..Range::all(queue_range(name)) })
-            .await
-        {
-            Ok((reply, now)) => {
-                Ok(Candidates::from_range(node, name.clone(), reply).map(|it| (it, now)))
-            }
-            Err(Failure::Rejected(_)) => Ok(None),
-            Err(failure) => Err(failure),
-        }
-    }
-
-    fn from_range(node: &Node, name: Bytes, reply: RangeReply) -> Option<Candidates> {
+        let range = Range { revision, ..Range::all(queue_range(name)) };
+        let (reply, now) = match node.replica.long_range(node.replica.view(), range).await {
+            Err(Failure::Rejected(_)) => return Ok(None),
+            read => read?,
+        };
         let (by_create_revision, create_revisions) = Default::default();
-        let mut candidates = Candidates { name, by_create_revision, create_revisions };
-        reply.records.iter().try_for_each(|record| candidates.apply(node, record))?;
-        Some(candidates)
+        let mut candidates =
+            Candidates { name: name.clone(), by_create_revision, create_revisions };
+        let applied = reply.records.iter().try_for_each(|record| candidates.apply(node, record));
+        Ok(applied.map(|()| (candidates, now)))
     }
 
     fn memory_bytes(&self) -> usize {

@@ -12,9 +12,20 @@
 //!
 //! [`etcd_service`] has etcd's form of these calls, and [`service`] that of `holdfast.v1`, which adds owners and limited waits.
 
-pub mod etcd_service;
+mod etcd_service;
 mod leader;
 mod observer;
-pub mod service;
+mod service;
 
-pub use observer::Observed;
+/// Serves both forms. Clones share their observers.
+#[derive(Clone)]
+pub struct ElectionServices {
+    queues: holdfast_lock::QueueServices,
+    observed: std::sync::Arc<observer::Observed>,
+}
+
+impl ElectionServices {
+    pub fn new(queues: holdfast_lock::QueueServices) -> ElectionServices {
+        ElectionServices { queues, observed: Default::default() }
+    }
+}

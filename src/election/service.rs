@@ -1,18 +1,17 @@
 //! The Elections service of `holdfast.v1`: elections for Holdfast's own clients.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use tonic::{Request, Response, Status};
 
+use crate::ElectionServices;
 use crate::leader::ElectionState;
-use crate::observer::{Observed, Observer};
+use crate::observer::Observer;
 use holdfast_base::types::{LeaseId, Timestamp};
 use holdfast_lock::request::Kind;
-use holdfast_lock::{QueueServices, call, locks};
+use holdfast_lock::{call, locks};
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::elections_server::Elections;
 use holdfast_messages::pb::holdfastpb::observe_response;
@@ -26,29 +25,14 @@ use holdfast_grpc::revocation::StreamRights;
 use holdfast_grpc::status::{self, LockRefusal};
 use holdfast_grpc::stopping::until_leaderless;
 use holdfast_lock::locks::is_attached;
-use holdfast_lock::services::convert::{self, ResponseBuilder, header};
+use holdfast_lock::services::convert::{self, current_header, header, wire_place};
 use holdfast_lock::services::locks::{
     UnaryCall, acquire, authorize_read, caller, check_auth_unchanged, checked_name, checked_parts,
     checked_terms, checked_token, release_and_log,
 };
 
-pub struct ElectionsService {
-    queues: QueueServices,
-    observed: Arc<Observed>,
-}
-
-impl ElectionsService {
-    pub fn new(queues: QueueServices, observed: Arc<Observed>) -> ElectionsService {
-        ElectionsService { queues, observed }
-    }
-
-    fn responses(&self) -> ResponseBuilder<'_> {
-        ResponseBuilder { node: &self.queues.node }
-    }
-}
-
 #[tonic::async_trait]
-impl Elections for ElectionsService {
+impl Elections for ElectionServices {
     async fn campaign(
         &self,
         request: Request<pb::CampaignRequest>,
@@ -76,9 +60,9 @@ impl Elections for ElectionsService {
         &self,
         request: Request<pb::ProclaimRequest>,
     ) -> Result<Response<pb::ProclaimResponse>, Status> {
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
-        let (name, term) = (checked_name(request.name)?, checked_token(request.term)?);
         let node = &self.queues.node;
+        let (metadata, request) = checked_parts(node, request)?;
+        let (name, term) = (checked_name(request.name)?, checked_token(request.term)?);
         let caller = authorize_read(node, &metadata, &name).await?;
         node.reader.read_barrier().await.map_err(status::holdfast_status)?;
         let first = node.first_in_queue(&name);
@@ -102,33 +86,34 @@ impl Elections for ElectionsService {
         &self,
         request: Request<pb::ResignRequest>,
     ) -> Result<Response<pb::ResignResponse>, Status> {
+        let node = &self.queues.node;
         let client = Connection::from_extensions(request.extensions()).peer_address();
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(node, request)?;
         let (name, token) = (checked_name(request.name)?, checked_token(request.term)?);
-        let caller = caller(&self.queues.node, &metadata).await?;
+        let caller = caller(node, &metadata).await?;
         let release = Release { name, token, forced: None };
         let release = ReleaseFrom { release, lease: LeaseId(request.lease), client };
-        let resigned = release_and_log(&self.queues.node, caller, release).await?;
-        Ok(Response::new(pb::ResignResponse { header: self.responses().header(), resigned }))
+        let resigned = release_and_log(node, caller, release).await?;
+        Ok(Response::new(pb::ResignResponse { header: current_header(node), resigned }))
     }
 
     async fn candidates(
         &self,
         request: Request<pb::CandidatesRequest>,
     ) -> Result<Response<pb::CandidatesResponse>, Status> {
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let node = &self.queues.node;
+        let (metadata, request) = checked_parts(node, request)?;
         let name = checked_name(request.name)?;
-        let caller = authorize_read(&self.queues.node, &metadata, &name).await?;
-        let state = locks::get(&self.queues.node, &name).await.map_err(status::holdfast_status)?;
-        check_auth_unchanged(&self.queues.node, &caller)?;
-        let responses = self.responses();
+        let caller = authorize_read(node, &metadata, &name).await?;
+        let state = locks::get(node, &name).await.map_err(status::holdfast_status)?;
+        check_auth_unchanged(node, &caller)?;
         let leader = state.holder().filter(|holder| holder.is_exclusive());
         let leaders = usize::from(leader.is_some());
         let waiting = state.queue.iter().enumerate().skip(leaders);
-        let waiting = waiting.map(|(ahead, key)| candidate(&responses, key, ahead, state.now));
-        let leader = leader.map(|leader| candidate(&responses, leader, 0, state.now));
+        let waiting = waiting.map(|(ahead, key)| candidate(node, key, ahead, state.now));
+        let leader = leader.map(|leader| candidate(node, leader, 0, state.now));
         Ok(Response::new(pb::CandidatesResponse {
-            header: responses.header(),
+            header: current_header(node),
             waiting: convert::fitting(waiting, leader.as_ref().map_or(0, Message::encoded_len)),
             leader,
             count: convert::count(state.length - leaders),
@@ -141,35 +126,32 @@ impl Elections for ElectionsService {
         &self,
         request: Request<pb::ObserveRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
+        let node = &self.queues.node;
         let heartbeat = Heartbeat::of(&request);
         let charge = call_memory(request.extensions()).charge();
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(node, request)?;
         let name = checked_name(request.name)?;
-        let node = self.queues.node.clone();
-        let caller = authorize_read(&node, &metadata, &name).await?;
+
+        let caller = authorize_read(node, &metadata, &name).await?;
         let observer =
-            Observer::begin(&self.observed, &node, name.clone(), request.after_revision, charge);
+            Observer::begin(&self.observed, node, name.clone(), request.after_revision, charge);
         let observer = observer.await.map_err(status::holdfast_status)?;
-        check_auth_unchanged(&node, &caller)?;
+        check_auth_unchanged(node, &caller)?;
         let rights = StreamRights::new(node.clone(), &caller);
         let range = queue_range(&name);
-        let stream = observer.follow().map(move |state| match state {
-            Ok(state) => Ok(response(&node, state)),
-            Err(failure) => Err(status::holdfast_status(failure)),
-        });
+        let own = node.clone();
+        let stream = observer
+            .follow()
+            .map_ok(move |state| response(&own, state))
+            .map_err(status::holdfast_status);
         let stream = rights.guard(range, status::holdfast_status, stream);
-        let stream = heartbeat.add_to(until_leaderless(&self.queues.node, stream));
+        let stream = heartbeat.add_to(until_leaderless(node, stream));
         Ok(Response::new(PollOnWake::new(stream).boxed()))
     }
 }
 
-fn candidate(
-    responses: &ResponseBuilder<'_>,
-    key: &QueueKey,
-    ahead: usize,
-    now: Timestamp,
-) -> pb::Candidate {
-    let place = Some(responses.place(key, ahead, now));
+fn candidate(node: &Node, key: &QueueKey, ahead: usize, now: Timestamp) -> pb::Candidate {
+    let place = Some(wire_place(node, key, ahead, now));
     pb::Candidate { place, value: Bytes::copy_from_slice(key.record.value()) }
 }
 

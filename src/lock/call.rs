@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -120,9 +121,8 @@ type ResponseSender =
 /// continues on another member. A place on the client's own lease then stays.
 pub async fn enter(
     queues: &QueueServices,
-    request: impl Into<Request>,
+    request: Request,
 ) -> Result<(Granted, GrantUndo), EnterFailure> {
-    let request = request.into();
     let (response, mut receiver) = oneshot::channel();
     let QueueServices { node, server_leases, claims, .. } = queues.clone();
     let (session, share, is_sent_away) = (None, None, Arc::<AtomicBool>::default());
@@ -269,10 +269,11 @@ impl Task {
             self.confirm(&place, lease, ttl, started_at, granted_on_join.is_none()).await?;
             Ok(revision)
         };
+        let deadline = OptionFuture::from(request.until.map(tokio::time::sleep_until));
         let granted = tokio::select! {
             biased;
             // First, so that no grant is sent too late.
-            () = wait_for_deadline(request.until) => return Some(Err(EnterFailure::DeadlineNear)),
+            Some(()) = deadline => return Some(Err(EnterFailure::DeadlineNear)),
             granted = granting => granted,
             () = response.closed() => {
                 if may_keep_place && self.is_sent_away.load(Ordering::Acquire) {
@@ -591,14 +592,6 @@ async fn propose_undo(node: &Node, command: Command) {
     };
     if tokio::time::timeout(UNDO_TIMEOUT, attempts).await.is_err() {
         tracing::warn!("a queue key could not be removed and stays until its lease ends");
-    }
-}
-
-/// Waits until `deadline`; forever without one.
-async fn wait_for_deadline(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline).await,
-        None => std::future::pending().await,
     }
 }
 

@@ -1,9 +1,10 @@
 //! etcd's Lock service: the handlers of Lock and Unlock.
 
+use bytes::Bytes;
 use http::{HeaderName, HeaderValue};
 use prost::Message;
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status};
+use tonic::{Extensions, Request, Response, Status};
 
 use crate::QueueServices;
 use crate::call::{self, EnterFailure, Granted};
@@ -30,40 +31,14 @@ pub const OWNER: &str = "holdfast-owner";
 /// Whether an Unlock has deleted a key.
 static RELEASED: HeaderName = HeaderName::from_static("holdfast-released");
 
-pub struct LockService {
-    queues: QueueServices,
-}
-
-impl LockService {
-    pub fn new(queues: QueueServices) -> LockService {
-        LockService { queues }
-    }
-}
-
 #[tonic::async_trait]
-impl Lock for LockService {
+impl Lock for QueueServices {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        check_size(&self.queues.node, request.get_ref())?;
-        let connection = Connection::from_extensions(request.extensions());
-        let client = connection.peer_address();
-        let until = deadline::wait_until(request.metadata(), request.extensions());
-        let kind = Kind::EtcdLock(etcd_call(request.metadata(), &connection)?);
-        let caller = callers::caller(&self.queues.node, request.metadata()).await;
-        let caller = caller.map_err(as_unknown)?;
-        let request = request.into_inner();
-        let (name, lease) = (request.name, LeaseId(request.lease));
-        let memory = connection.memory.clone();
-        let enter = request::Request { caller, name, lease, client, until, kind, memory };
-        let (granted, undo) =
-            call::enter(&self.queues, enter).await.map_err(|failure| match failure {
-                EnterFailure::Expired => Refusal::SessionExpired.into(),
-                failure => enter_error(failure),
-            })?;
-        let header = Some(header::at(&self.queues.node, granted.revision));
-        let mut response = Response::new(LockResponse { header, key: granted.key.clone() });
-        add_grant_metadata(response.metadata_mut(), &granted);
-        connection.grant_tracker.mark(response.metadata_mut().as_mut(), || undo.start());
-        Ok(response)
+        let read = |LockRequest { name, lease }, call| (name, lease, Kind::EtcdLock(call));
+        Ok(enter(self, request, read, Refusal::SessionExpired).await?.map(|granted| LockResponse {
+            header: Some(header::at(&self.node, granted.revision)),
+            key: granted.key,
+        }))
     }
 
     async fn unlock(
@@ -73,22 +48,22 @@ impl Lock for LockService {
         let connection = Connection::from_extensions(request.extensions());
         let client = connection.peer_address();
         let (metadata, _, request) = request.into_parts();
-        check_size(&self.queues.node, &request)?;
+        check_size(&self.node, &request)?;
         let key = request.key;
         if key.is_empty() {
             return Err(as_unknown(Refusal::EmptyKey));
         }
-        let login = callers::caller(&self.queues.node, &metadata);
-        let caller = self.queues.server_leases.give_up(&key, &connection, login).await;
+        let login = callers::caller(&self.node, &metadata);
+        let caller = self.server_leases.give_up(&key, &connection, login).await;
         let caller = caller.map_err(as_unknown)?;
-        let released = call::unlock(&self.queues, caller.clone(), key.clone(), client).await;
+        let released = call::unlock(self, caller.clone(), key.clone(), client).await;
         let released = released.map_err(as_unknown)?;
-        if !released && is_name_of_held_lock(&self.queues.node, &caller, &key) {
+        if !released && is_name_of_held_lock(&self.node, &caller, &key) {
             return Err(Status::invalid_argument(
                 "holdfast: this is the name of a lock, which is still held: pass Unlock the key that Lock returned",
             ));
         }
-        let header = Some(header::current(&self.queues.node));
+        let header = Some(header::current(&self.node));
         let mut response = Response::new(UnlockResponse { header });
         let text = if released { "true" } else { "false" };
         response.metadata_mut().as_mut().insert(&RELEASED, HeaderValue::from_static(text));
@@ -108,14 +83,42 @@ pub fn check_size(node: &Node, request: &impl Message) -> Result<(), Status> {
     convert::check_size(request.encoded_len(), max).map_err(as_unknown)
 }
 
-/// Converts errors that are the same for Lock and Campaign.
-pub fn enter_error(failure: EnterFailure) -> Status {
+/// Serves a Lock or Campaign call until its grant. `read` takes the name, the lease and the kind from its message. It fails with
+/// `expired` if its key ends while it waits.
+///
+/// The metadata of the response describe the grant, in decimal integers.
+pub async fn enter<T: Message>(
+    queues: &QueueServices,
+    request: Request<T>,
+    read: impl FnOnce(T, EtcdCall) -> (Bytes, i64, Kind),
+    expired: Refusal,
+) -> Result<Response<Granted>, Status> {
+    check_size(&queues.node, request.get_ref())?;
+    let connection = Connection::from_extensions(request.extensions());
+    let client = connection.peer_address();
+    let until = deadline::wait_until(request.metadata(), request.extensions());
+    let call = etcd_call(request.metadata(), &connection)?;
+    let caller = callers::caller(&queues.node, request.metadata()).await.map_err(as_unknown)?;
+    let (name, lease, kind) = read(request.into_inner(), call);
+    let (lease, memory) = (LeaseId(lease), connection.memory.clone());
+    let enter = request::Request { caller, name, lease, client, until, kind, memory };
+    let (granted, undo) =
+        call::enter(queues, enter).await.map_err(|it| enter_error(it, expired))?;
+    let mut metadata = MetadataMap::new();
+    let headers = metadata.as_mut();
+    headers.insert(&LEASE_ID, granted.lease.0.into());
+    headers.insert(&LEASE_TTL, granted.lease_ttl_seconds.into());
+    headers.insert(&FENCE, granted.create_revision.into());
+    connection.grant_tracker.mark(headers, || undo.start());
+    Ok(Response::from_parts(metadata, granted, Extensions::new()))
+}
+
+fn enter_error(failure: EnterFailure, expired: Refusal) -> Status {
     match failure {
+        EnterFailure::Expired => expired.into(),
         EnterFailure::LeaseNotFound => status::unknown_lease(),
         // Only calls of Holdfast's own API can ask not to wait, and get reasons.
-        EnterFailure::Expired | EnterFailure::Removed(_) | EnterFailure::Busy => {
-            Refusal::NotElected.into()
-        }
+        EnterFailure::Removed(_) | EnterFailure::Busy => Refusal::NotElected.into(),
         EnterFailure::DeadlineNear => Failure::TimedOut.into(),
         // etcd closes the connection, which clients see as UNAVAILABLE, too. They then use another member.
         EnterFailure::Failed(Failure::Stopping) => Failure::Stopping.into(),
@@ -124,16 +127,8 @@ pub fn enter_error(failure: EnterFailure) -> Status {
 }
 
 /// Reads what Lock and Campaign take from outside their messages.
-pub fn etcd_call(metadata: &MetadataMap, connection: &Connection) -> Result<EtcdCall, Status> {
+fn etcd_call(metadata: &MetadataMap, connection: &Connection) -> Result<EtcdCall, Status> {
     let owner = metadata.as_ref().get(OWNER).map(|it| String::from_utf8_lossy(it.as_bytes()));
     let owner = checked_text(OWNER, owner.unwrap_or_default().into_owned())?;
     Ok(EtcdCall { owner, lifetime: connection.lifetime.clone() })
-}
-
-/// Adds the data of the granted lock to the response metadata, as decimal integers.
-pub fn add_grant_metadata(metadata: &mut MetadataMap, granted: &Granted) {
-    let headers = metadata.as_mut();
-    headers.insert(&LEASE_ID, granted.lease.0.into());
-    headers.insert(&LEASE_TTL, granted.lease_ttl_seconds.into());
-    headers.insert(&FENCE, granted.create_revision.into());
 }

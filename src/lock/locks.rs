@@ -1,4 +1,4 @@
-//! The operations of our own Locks API: acquire, release, list and check locks.
+//! The operations of our own Locks API: acquire, release and list locks.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use holdfast_mvcc::Record;
 use holdfast_node::{Caller, LockQuery, Node, QueueFront, QueuePosition};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
-    Command, EndingCall, ForcedRelease, QueueKey, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
-    names_lease, names_request, queue_key, queue_name,
+    Command, ForcedRelease, QueueKey, ReleaseFrom, Reply, RequestRelease, names_lease,
+    names_request, queue_key,
 };
 
 /// The maximum number of waiters to return for one lock.
@@ -59,9 +59,11 @@ impl LockState {
 
     /// The state of the lock on this member.
     pub fn read_local(node: &Node, name: &Bytes, max_waiters: usize) -> LockState {
-        let QueueFront { keys: queue, length, turns, now } =
-            node.queue_front(name, 1 + max_waiters);
-        LockState { name: name.clone(), queue, length, turns, forced: Vec::new(), now }
+        LockState::new(name.clone(), node.queue_front(name, 1 + max_waiters))
+    }
+
+    fn new(name: Bytes, QueueFront { keys: queue, length, turns, now }: QueueFront) -> LockState {
+        LockState { name, queue, length, turns, forced: Vec::new(), now }
     }
 }
 
@@ -90,32 +92,9 @@ pub async fn list(
     let (max_queues, max_keys) = (MAX_QUEUES_SCANNED, 1 + MAX_WAITERS_LISTED);
     let page = node.lock_page(LockQuery { prefix, after, max_locks, max_queues, max_keys }).await;
     let now = read_at.max(node.cluster_time());
-    let state = |(name, QueueFront { keys: queue, length, turns, .. })| LockState {
-        name,
-        queue,
-        length,
-        turns,
-        forced: Vec::new(),
-        now,
-    };
+    let state = |(name, front)| LockState { now, ..LockState::new(name, front) };
     let locks = page.locks.into_iter().map(state).collect();
     Ok(LockList { locks, next: page.next, revision: page.revision })
-}
-
-/// How long a call waits for a lock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wait {
-    Never,
-    For(Duration),
-    /// As long as the call lasts.
-    Unbounded,
-}
-
-impl Wait {
-    /// A call that waits sends its token to `joined`.
-    fn if_taken(self, joined: oneshot::Sender<i64>) -> IfTaken {
-        if self == Wait::Never { IfTaken::GiveUp } else { IfTaken::Report(joined) }
-    }
 }
 
 /// The state of the queue for a call that was not granted the lock.
@@ -155,28 +134,27 @@ async fn busy(
 /// The result of a call that waits for a lock.
 type AcquireResult = Result<(Granted, GrantUndo), NotGranted>;
 
-/// Acquires a lock for a call of our own API, or returns the current holder.
+/// Acquires a lock for a call of our own API, or returns the current holder. It waits at most for `wait`, or else as long as
+/// the call lasts.
 pub async fn acquire(
     queues: &QueueServices,
-    request: impl Into<Request>,
-    wait: Wait,
+    mut request: Request,
+    wait: Option<Duration>,
 ) -> Result<AcquireResult, EnterFailure> {
-    let mut request = request.into();
+    let is_try = wait == Some(Duration::ZERO);
     let (node, name) = (&queues.node, request.name.clone());
-    if wait == Wait::Never
-        && let Some(busy) = busy(node, &name, request.lease).await?
-    {
+    if is_try && let Some(busy) = busy(node, &name, request.lease).await? {
         return Ok(Err(busy));
     }
     let (joined, join_receiver) = oneshot::channel();
-    request.kind.replace_if_taken(wait.if_taken(joined));
+    request.kind.replace_if_taken(if is_try { IfTaken::GiveUp } else { IfTaken::Report(joined) });
     let mut entering = pin!(call::enter(queues, request));
-    let entered = match wait {
-        Wait::For(timeout) => match tokio::time::timeout(timeout, &mut entering).await {
+    let entered = match wait.filter(|_| !is_try) {
+        Some(timeout) => match tokio::time::timeout(timeout, &mut entering).await {
             Ok(entered) => entered,
             Err(_) => return result_after_timeout(node, &name, entering, join_receiver).await,
         },
-        Wait::Never | Wait::Unbounded => entering.await,
+        None => entering.await,
     };
     match entered {
         Ok(granted) => Ok(Ok(granted)),
@@ -209,42 +187,6 @@ async fn result_after_timeout(
     tokio::time::timeout(node.limits().call_timeout, result).await.unwrap_or_else(unknown)
 }
 
-/// The state of a fencing token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TokenStatus {
-    Current,
-    Stale,
-    Future,
-    Unknown,
-    /// It is that of a holder whose limit is above 1.
-    Shared,
-}
-
-pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<TokenStatus, Failure> {
-    node.reader.read_barrier().await?;
-    let QueuePosition { first, own, ahead, view, .. } = node.queue_position(name, Some(token));
-    let has_turn =
-        |own: &QueueKey| ahead == Some(0) || own.share().is_some_and(|it| it.slot.is_some());
-    if let Some(own) = own.filter(has_turn) {
-        // A key that is not attached to its lease holds nothing, and never will again.
-        return Ok(match own.holds && own.has_token() {
-            true if own.is_exclusive() => TokenStatus::Current,
-            true => TokenStatus::Shared,
-            false => TokenStatus::Stale,
-        });
-    }
-    if first.is_some_and(|first| first.record.create_revision() > token) {
-        return Ok(TokenStatus::Stale);
-    }
-    if ahead.is_some() || token > view.revision() {
-        return Ok(TokenStatus::Future);
-    }
-    // No key in the queue has this token. Check the uncompacted history for one that did.
-    let existed =
-        view.has_created(token, |it| queue_name(it.key()) == Some(&name[..]) && is_attached(it));
-    Ok(if existed { TokenStatus::Stale } else { TokenStatus::Unknown })
-}
-
 /// The result of releasing a place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReleaseResult {
@@ -267,33 +209,6 @@ pub async fn release(
         Reply::ReleasedByOther => Ok(ReleaseResult::OwnedByOther),
         Reply::Left(false) => Ok(ReleaseResult::Gone),
         other => unreachable!("a release was answered with {other:?}"),
-    }
-}
-
-/// The result of releasing one hold of a place.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReleaseHoldResult {
-    /// It was the last hold, so the place was released.
-    Last,
-    /// The place stays, because it has other holds.
-    StillHeld,
-    /// There was no place with the token.
-    Gone,
-}
-
-/// Releases one hold of a reentrant lock. Idempotent. `client` is the caller's address.
-pub async fn release_hold(
-    node: &Node,
-    caller: Caller,
-    release: ReleaseHold,
-    client: String,
-) -> Result<ReleaseHoldResult, Failure> {
-    let command = EndingCall::ReleaseHold(release).by(client);
-    match node.logins.propose_for(caller, command).await?.reply {
-        Reply::Left(true) => Ok(ReleaseHoldResult::Last),
-        Reply::StillClaimed => Ok(ReleaseHoldResult::StillHeld),
-        Reply::Left(false) => Ok(ReleaseHoldResult::Gone),
-        other => unreachable!("the release of a hold was answered with {other:?}"),
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -54,7 +54,7 @@ impl ServerLeases {
         let user = holder.user().map(str::to_owned);
         let (_renewing, given_up) = oneshot::channel();
         let holder = Holder { user: user.clone(), connection: connection.clone(), _renewing };
-        self.renewed().insert(granted.key.clone(), holder);
+        locked(&self.renewed).insert(granted.key.clone(), holder);
         let (leases, renewer, granted) = (self.clone(), node.clone(), granted.clone());
         node.replica.spawn(async move {
             let mut stopping = renewer.replica.stopping();
@@ -70,7 +70,7 @@ impl ServerLeases {
                 () = until_true(&mut stopping) => {}
                 () = renew_while(&renewer, granted.lease, granted.lease_ttl_seconds, is_held) => {}
             }
-            leases.renewed().remove(&granted.key);
+            locked(&leases.renewed).remove(&granted.key);
         });
     }
 
@@ -89,14 +89,10 @@ impl ServerLeases {
     }
 
     fn end_renewals(&self, key: &[u8], is_caller: impl Fn(&Holder) -> bool) {
-        let mut renewed = self.renewed();
+        let mut renewed = locked(&self.renewed);
         if renewed.get(key).is_some_and(is_caller) {
             renewed.remove(key);
         }
-    }
-
-    fn renewed(&self) -> MutexGuard<'_, HashMap<Bytes, Holder>> {
-        locked(&self.renewed)
     }
 }
 

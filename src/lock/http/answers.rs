@@ -11,7 +11,7 @@ use super::problem::Problem;
 use crate::locks::NotGranted;
 use crate::once::Verdict;
 use crate::polled::{Grant, Run};
-use crate::services::convert::ResponseBuilder;
+use crate::services::convert::wire_place;
 use holdfast_common::once::Record;
 use holdfast_node::Node;
 use holdfast_state_machine::ReleaseRequest;
@@ -54,7 +54,7 @@ pub fn asked(request: Option<&ReleaseRequest>) -> Value {
 
 pub fn busy(node: &Node, queue: &NotGranted) -> Problem {
     let holder = queue.holder.as_ref().map(|holder| {
-        let place = ResponseBuilder { node }.place(holder, 0, queue.now);
+        let place = wire_place(node, holder, 0, queue.now);
         json!({"owner": place.owner, "token": place.token, "held_seconds": place.held_ms / 1000})
     });
     let busy = Problem::new(StatusCode::CONFLICT, "busy", "the lock was not granted in time");
@@ -62,6 +62,10 @@ pub fn busy(node: &Node, queue: &NotGranted) -> Problem {
 }
 
 pub fn settled(verdict: Verdict) -> Problem {
+    let spent = |how| {
+        let text = format!("this request {how}: a further attempt needs a new request_id");
+        Problem::new(StatusCode::GONE, "lost", text)
+    };
     match verdict {
         Verdict::Done(Record { attempt, .. }) => {
             let text = format!("the work has succeeded in attempt {attempt}");
@@ -69,16 +73,8 @@ pub fn settled(verdict: Verdict) -> Problem {
         }
         Verdict::Exhausted(text) => Problem::new(StatusCode::CONFLICT, "exhausted", text),
         Verdict::Unreadable(text) => Problem::new(StatusCode::CONFLICT, "unreadable", text),
-        Verdict::Withdrawn => {
-            let text =
-                "this request was given up as unused: a further attempt needs a new request_id";
-            Problem::new(StatusCode::GONE, "lost", text)
-        }
-        Verdict::Finished => {
-            let text =
-                "this request has recorded its result: a further attempt needs a new request_id";
-            Problem::new(StatusCode::GONE, "lost", text)
-        }
+        Verdict::Withdrawn => spent("was given up as unused"),
+        Verdict::Finished => spent("has recorded its result"),
     }
 }
 

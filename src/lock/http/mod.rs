@@ -11,7 +11,6 @@ mod login;
 mod meters;
 mod problem;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -61,12 +60,6 @@ struct Call {
     headers: MetadataMap,
     connection: Connection,
     arrived_at: Instant,
-}
-
-impl Call {
-    fn client(&self) -> Option<SocketAddr> {
-        self.connection.peer
-    }
 }
 
 pub fn routes(locks: &Arc<Locks>) -> Router {
@@ -162,7 +155,8 @@ impl Locks {
     }
 
     async fn acquire(&self, fields: Fields, call: &Call) -> Result<Value, Problem> {
-        let login = login::authenticate(&self.node, &call.headers, call.client(), None).await?;
+        let login =
+            login::authenticate(&self.node, &call.headers, call.connection.peer, None).await?;
         let (wish, request_id) = fields.into_wish(call.connection.peer_address())?;
         let (name, is_once) = (wish.want.name.clone(), wish.once.is_some());
         let refusal = |failure: Failure| Problem::from(failure).for_lock(&name, is_once);
@@ -205,7 +199,8 @@ impl Locks {
     }
 
     async fn cancel(&self, mut fields: Fields, call: &Call) -> Result<Value, Problem> {
-        let login = login::authenticate(&self.node, &call.headers, call.client(), None).await?;
+        let login =
+            login::authenticate(&self.node, &call.headers, call.connection.peer, None).await?;
         let is_unused = fields.take_unused()?;
         let (wish, request_id) = fields.into_wish(String::new())?;
         let id = request_id.ok_or_else(|| Problem::bad_request("request_id is missing"))?;
@@ -243,7 +238,8 @@ impl Locks {
         pacing: Pacing,
     ) -> Result<Vec<Result<Value, Problem>>, Problem> {
         let leases = Vec::from_iter(handles.iter().map(Handle::lease));
-        let identity = Identity::find(&self.node, &call.headers, call.client(), &leases).await?;
+        let identity =
+            Identity::find(&self.node, &call.headers, call.connection.peer, &leases).await?;
         let mut holds = Vec::with_capacity(handles.len());
         let mut refusals = Vec::with_capacity(handles.len());
         for (handle, login) in handles.iter().zip(identity.logins(&self.node, &leases)?) {
@@ -261,7 +257,8 @@ impl Locks {
     async fn release(&self, fields: Fields, call: &Call) -> Result<Value, Problem> {
         let (handle, ending) = fields.into_release()?;
         let lease = Some(handle.lease());
-        let login = login::authenticate(&self.node, &call.headers, call.client(), lease).await?;
+        let login =
+            login::authenticate(&self.node, &call.headers, call.connection.peer, lease).await?;
         let hold = self.hold(&handle, login);
         let has_lasted = match ending {
             Ending::Unspecified => hold.release().await?,

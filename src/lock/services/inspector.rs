@@ -7,7 +7,7 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use super::convert::{self, ResponseBuilder, count, whole_ms};
+use super::convert::{self, count, current_header, whole_ms, wire_lock, wire_place};
 use super::locks::{authorize_read, check_auth_unchanged, checked_name, checked_parts};
 use crate::locks::LockState;
 use holdfast_base::types::{KeyRange, Timestamp};
@@ -38,18 +38,14 @@ impl InspectorService {
         InspectorService { node, surveys: Semaphore::new(MAX_RUNNING_SURVEYS) }
     }
 
-    fn responses(&self) -> ResponseBuilder<'_> {
-        ResponseBuilder { node: &self.node }
-    }
-
     /// The lock `name` as a survey shows it. `None` if it has no places any more.
     fn summary(&self, name: &Bytes, read_at: Timestamp, reader: &Caller) -> Option<pb::Lock> {
         let mut state = LockState::read_local(&self.node, name, SHOWN_HOLDERS - 1);
         state.now = state.now.max(read_at);
-        let mut lock = self.responses().lock(&state, reader);
+        let mut lock = wire_lock(&self.node, &state, reader);
         lock.waiters.truncate(1);
         if lock.waiters.is_empty() && lock.waiting > 0 {
-            let place = |(key, ahead)| self.responses().place(&key, ahead, state.now);
+            let place = |(key, ahead)| wire_place(&self.node, &key, ahead, state.now);
             lock.waiters.extend(self.node.first_waiter(name).map(place));
         }
         for place in lock.holder.iter_mut().chain(&mut lock.holders).chain(&mut lock.waiters) {
@@ -63,7 +59,7 @@ impl InspectorService {
         let Some((entry, ahead)) = self.node.first_match(name, search) else {
             return pb::Place::default();
         };
-        pb::Place { key: Bytes::new(), ..self.responses().place(&entry, ahead, now) }
+        pb::Place { key: Bytes::new(), ..wire_place(&self.node, &entry, ahead, now) }
     }
 }
 
@@ -125,7 +121,7 @@ impl Inspector for InspectorService {
             holders: count(survey.holders),
             waiters: count(survey.waiters),
         });
-        let header = self.responses().header();
+        let header = current_header(&self.node);
         Ok(Response::new(pb::SurveyResponse {
             header,
             locks,
@@ -150,7 +146,7 @@ impl Inspector for InspectorService {
             places.truncate(request.limit as usize);
         }
         Ok(Response::new(pb::HistoryResponse {
-            header: self.responses().header(),
+            header: current_header(&self.node),
             places: places.into_iter().map(|job| wire_past_place(&self.node, job)).collect(),
             now_ms: cluster_ms(read_at.max(self.node.cluster_time())),
             now_unix_ms: i64::try_from(self.node.clock().wall_ms()).unwrap_or(i64::MAX),
@@ -170,7 +166,7 @@ impl Inspector for InspectorService {
         };
         let spans = |right| access.spans(right).into_iter().map(span).collect();
         Ok(Response::new(pb::RightsResponse {
-            header: self.responses().header(),
+            header: current_header(&self.node),
             user: caller.user().unwrap_or_default().to_owned(),
             readable: spans(Right::Read),
             writable: spans(Right::Write),

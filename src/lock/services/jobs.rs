@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::attempts::AttemptCall;
-use super::convert::{MAX_LISTED_BYTES, ResponseBuilder, count};
+use super::convert::{MAX_LISTED_BYTES, count, current_header};
 use super::locks::{check_auth_unchanged, checked_parts};
 use holdfast_base::types::KeyRange;
 use holdfast_grpc::callers;
@@ -62,7 +62,7 @@ impl Jobs for JobsService {
         let answer =
             self.node.replica.in_background(|| page.finish()).await.map_err(holdfast_status)?;
         check_auth_unchanged(&self.node, &caller)?;
-        let header = ResponseBuilder { node: &self.node }.header();
+        let header = current_header(&self.node);
         Ok(Response::new(pb::ListJobsResponse { header, visited_keys, ..answer }))
     }
 

@@ -4,27 +4,29 @@
 //! of etcd's lock service. The error texts are in [`status`].
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use prost::Message;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::QueueServices;
-use crate::locks::{self, NotGranted, ReleaseHoldResult, ReleaseResult, Wait};
+use crate::locks::{self, NotGranted, ReleaseResult, is_attached};
 use crate::request::{self, IfTaken, Kind, SESSION_TTL_SECONDS, Terms};
 use crate::watch::{LockWatch, Scope};
 use holdfast_base::sync::until_true;
 use holdfast_base::types::text::escaped;
 use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_messages::pb::holdfastpb as pb;
+use holdfast_messages::pb::holdfastpb::check_response::Standing;
 use holdfast_messages::pb::holdfastpb::locks_server::Locks;
-use holdfast_node::{Caller, MAX_STREAMS, Node};
+use holdfast_node::{Caller, MAX_STREAMS, Node, QueuePosition};
 use holdfast_state_machine::{
-    Force, Principal, Release, ReleaseFrom, ReleaseHold, RequestRelease, Right,
+    EndingCall, Force, Principal, QueueKey, Release, ReleaseFrom, ReleaseHold, Reply,
+    RequestRelease, Right, queue_name,
 };
 
 use holdfast_grpc::connection::{Connection, call_memory};
@@ -35,7 +37,8 @@ use holdfast_grpc::status::{self, LockRefusal};
 use holdfast_grpc::stopping::until_leaderless;
 use holdfast_grpc::{callers, deadline};
 
-use super::convert::{self, ResponseBuilder, header};
+use super::convert::{self, current_header, header, wire_list, wire_lock, wire_place, wire_update};
+use super::session::{self, MovableStreams, Uplink};
 use crate::services::status::{from_enter_failure, from_watch_failure};
 
 /// The maximum length of a label and of other texts that a client stores.
@@ -52,45 +55,24 @@ const ITEMS_PER_PLACE: usize = 16;
 
 pub struct LocksService {
     queues: QueueServices,
-    streams: Arc<AtomicUsize>,
-    uplink: Arc<super::session::Uplink>,
-    movable: Arc<super::session::MovableStreams>,
+    /// Has a permit for each of [`MAX_STREAMS`].
+    streams: Arc<Semaphore>,
+    uplink: Arc<Uplink>,
+    movable: Arc<MovableStreams>,
 }
 
 impl LocksService {
-    pub fn new(queues: QueueServices) -> LocksService {
-        LocksService {
-            queues,
-            streams: Arc::default(),
-            uplink: Arc::default(),
-            movable: Arc::default(),
-        }
-    }
-
     /// Lists the sessions that can move in `movable`.
-    pub fn with_movable(self, movable: Arc<super::session::MovableStreams>) -> LocksService {
-        LocksService { movable, ..self }
+    pub fn new(queues: QueueServices, movable: Arc<MovableStreams>) -> LocksService {
+        let streams = Arc::new(Semaphore::new(MAX_STREAMS));
+        LocksService { queues, streams, uplink: Arc::default(), movable }
     }
 
-    fn stream(&self) -> Result<StreamPermit, Status> {
-        let permit = StreamPermit(self.streams.clone());
-        if permit.0.fetch_add(1, Ordering::Relaxed) >= MAX_STREAMS {
-            return Err(LockRefusal::TooManyStreams(MAX_STREAMS).into());
-        }
-        Ok(permit)
-    }
-
-    fn responses(&self) -> ResponseBuilder<'_> {
-        ResponseBuilder { node: &self.queues.node }
-    }
-}
-
-/// A permit for one of [`MAX_STREAMS`].
-pub(crate) struct StreamPermit(Arc<AtomicUsize>);
-
-impl Drop for StreamPermit {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+    fn stream(&self) -> Result<OwnedSemaphorePermit, Status> {
+        self.streams
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| LockRefusal::TooManyStreams(MAX_STREAMS).into())
     }
 }
 
@@ -200,8 +182,9 @@ pub async fn acquire<T: Message>(
     let memory = connection.memory.clone();
     let enter =
         request::Request { caller, name, lease: LeaseId(lease), client, until, kind, memory };
-    let acquired = locks::acquire(queues, enter, parse_wait(wait_ms)).await;
-    let responses = ResponseBuilder { node };
+    // A negative wait has no limit.
+    let wait = wait_ms.and_then(|ms| ms.try_into().ok()).map(Duration::from_millis);
+    let acquired = locks::acquire(queues, enter, wait).await;
     match acquired.map_err(from_enter_failure)? {
         Ok((granted, undo)) => {
             let mut response = Response::new(pb::AcquireResponse {
@@ -218,19 +201,11 @@ pub async fn acquire<T: Message>(
             Ok(response)
         }
         Err(NotGranted { holder, ahead, now }) => Ok(Response::new(pb::AcquireResponse {
-            header: responses.header(),
-            holder: holder.map(|holder| responses.place(&holder, 0, now)),
+            header: current_header(node),
+            holder: holder.map(|holder| wire_place(node, &holder, 0, now)),
             position: convert::count(ahead),
             ..Default::default()
         })),
-    }
-}
-
-fn parse_wait(wait_ms: Option<i64>) -> Wait {
-    match wait_ms {
-        Some(0) => Wait::Never,
-        Some(ms) if ms > 0 => Wait::For(Duration::from_millis(ms.unsigned_abs())),
-        _ => Wait::Unbounded,
     }
 }
 
@@ -242,15 +217,9 @@ impl Locks for LocksService {
         &self,
         request: Request<Streaming<pb::SessionRequest>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        super::session::start(
-            self.queues.node.clone(),
-            self.uplink.clone(),
-            self.movable.clone(),
-            request,
-            self.stream()?,
-        )
-        .await
-        .map(Response::new)
+        let (node, uplink, movable) =
+            (self.queues.node.clone(), self.uplink.clone(), self.movable.clone());
+        session::start(node, uplink, movable, request, self.stream()?).await.map(Response::new)
     }
 
     async fn acquire(
@@ -270,60 +239,65 @@ impl Locks for LocksService {
         &self,
         request: Request<pb::ReleaseRequest>,
     ) -> Result<Response<pb::ReleaseResponse>, Status> {
-        let client = Connection::from_extensions(request.extensions()).peer_address();
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
-        let (name, token) = (checked_name(request.name)?, checked_token(request.token)?);
-        let caller = caller(&self.queues.node, &metadata).await?;
         let node = &self.queues.node;
+        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let (metadata, request) = checked_parts(node, request)?;
+        let (name, token) = (checked_name(request.name)?, checked_token(request.token)?);
+        let caller = caller(node, &metadata).await?;
         let hold = checked_text("hold", request.hold)?;
         let (released, held) = if hold.is_empty() {
             let release = Release { name, token, forced: None };
             let release = ReleaseFrom { release, lease: LeaseId(request.lease), client };
             (release_and_log(node, caller, release).await?, false)
         } else {
-            let release = ReleaseHold { name, token, hold };
-            let left = locks::release_hold(node, caller, release, client)
-                .await
-                .map_err(status::holdfast_status)?;
-            (left == ReleaseHoldResult::Last, left == ReleaseHoldResult::StillHeld)
+            let release = EndingCall::ReleaseHold(ReleaseHold { name, token, hold }).by(client);
+            let applied = node.logins.propose_for(caller, release).await;
+            match applied.map_err(status::holdfast_status)?.reply {
+                Reply::Left(left) => (left, false),
+                // The place stays, because it has other holds.
+                Reply::StillClaimed => (false, true),
+                other => unreachable!("the release of a hold was answered with {other:?}"),
+            }
         };
-        Ok(Response::new(pb::ReleaseResponse { header: self.responses().header(), released, held }))
+        Ok(Response::new(pb::ReleaseResponse { header: current_header(node), released, held }))
     }
 
     async fn check(
         &self,
         request: Request<pb::CheckRequest>,
     ) -> Result<Response<pb::CheckResponse>, Status> {
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let node = &self.queues.node;
+        let (metadata, request) = checked_parts(node, request)?;
         let (name, token) = (checked_name(request.name)?, checked_token(request.token)?);
-        let caller = authorize_read(&self.queues.node, &metadata, &name).await?;
-        let standing = locks::check(&self.queues.node, &name, token).await;
-        let standing = convert::wire_token_status(standing.map_err(status::holdfast_status)?);
-        check_auth_unchanged(&self.queues.node, &caller)?;
-        Ok(Response::new(pb::CheckResponse { header: self.responses().header(), standing }))
+        let caller = authorize_read(node, &metadata, &name).await?;
+        node.reader.read_barrier().await.map_err(status::holdfast_status)?;
+        let standing = standing(node, &name, token).into();
+        check_auth_unchanged(node, &caller)?;
+        Ok(Response::new(pb::CheckResponse { header: current_header(node), standing }))
     }
 
     async fn list(
         &self,
         mut request: Request<pb::ListRequest>,
     ) -> Result<Response<pb::ListResponse>, Status> {
+        let node = &self.queues.node;
         // A name can take nearly all of a request's size, so it does not count beside the prefix.
         let memory = call_memory(request.extensions());
         let after = Some(std::mem::take(&mut request.get_mut().after)).filter(|it| !it.is_empty());
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(node, request)?;
         let range = KeyRange::prefix(&request.prefix);
-        let caller = authorize_range_read(&self.queues.node, &metadata, &range).await?;
+        let caller = authorize_range_read(node, &metadata, &range).await?;
         let limit = match usize::try_from(request.limit) {
             Ok(0) | Err(_) => LIST_DEFAULT,
             Ok(limit) => limit.min(LIST_MAX),
         };
-        let node = self.queues.node.clone();
-        let list = locks::list(&node, request.prefix, after, limit).await;
+        let list = locks::list(node, request.prefix, after, limit).await;
         let list = list.map_err(status::holdfast_status)?;
-        check_auth_unchanged(&node, &caller)?;
+        check_auth_unchanged(node, &caller)?;
         let places: usize = list.locks.iter().map(|lock| lock.queue.len()).sum();
         AnswerSize::of_items(places * ITEMS_PER_PLACE, 0).reserve(&memory).await?;
-        let response = move || ResponseBuilder { node: &node }.list(list, &caller);
+        let node = node.clone();
+        let response = move || wire_list(&node, list, &caller);
         large::respond(places <= MAX_INLINE_PLACES, response).await
     }
 
@@ -331,14 +305,14 @@ impl Locks for LocksService {
         &self,
         request: Request<pb::GetRequest>,
     ) -> Result<Response<pb::GetResponse>, Status> {
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let node = &self.queues.node;
+        let (metadata, request) = checked_parts(node, request)?;
         let name = checked_name(request.name)?;
-        let caller = authorize_read(&self.queues.node, &metadata, &name).await?;
-        let state = locks::get(&self.queues.node, &name).await.map_err(status::holdfast_status)?;
-        check_auth_unchanged(&self.queues.node, &caller)?;
-        let responses = self.responses();
-        let lock = Some(responses.lock(&state, &caller));
-        Ok(Response::new(pb::GetResponse { header: responses.header(), lock }))
+        let caller = authorize_read(node, &metadata, &name).await?;
+        let state = locks::get(node, &name).await.map_err(status::holdfast_status)?;
+        check_auth_unchanged(node, &caller)?;
+        let lock = Some(wire_lock(node, &state, &caller));
+        Ok(Response::new(pb::GetResponse { header: current_header(node), lock }))
     }
 
     type WatchStream = BoxStream<'static, Result<pb::WatchResponse, Status>>;
@@ -347,65 +321,45 @@ impl Locks for LocksService {
         &self,
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
+        let node = &self.queues.node;
         let permit = self.stream()?;
         let heartbeat = Heartbeat::of(&request);
         let charge = call_memory(request.extensions()).charge();
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(node, request)?;
         let scope = match request.prefix {
             true => Scope::Prefix(request.name),
             false if request.accept_changes => Scope::Holders(checked_name(request.name)?),
             false => Scope::Name(checked_name(request.name)?),
         };
-        let node = self.queues.node.clone();
         let range = scope.range();
-        let caller = authorize_range_read(&node, &metadata, &range).await?;
+        let caller = authorize_range_read(node, &metadata, &range).await?;
         let rights = StreamRights::new(node.clone(), &caller);
-        let watch = LockWatch::begin(&node, scope).await.and_then(|it| it.within(charge));
+        let watch = LockWatch::begin(node, scope).await.and_then(|it| it.within(charge));
         let watch = watch.map_err(from_watch_failure)?;
-        check_auth_unchanged(&node, &caller)?;
-        let watch_state = WatchState {
+        check_auth_unchanged(node, &caller)?;
+        let state = WatchState {
+            node: node.clone(),
             watch,
             user: caller.stream_user(),
             sent_synced: false,
-            failed: false,
             _permit: permit,
         };
-        let outgoing = futures::stream::unfold(watch_state, move |mut watch_state| {
-            let node = node.clone();
-            async move {
-                if watch_state.failed {
-                    return None;
-                }
-                let responses = ResponseBuilder { node: &node };
-                let synced = watch_state.watch.is_synced();
-                if synced && !watch_state.sent_synced {
-                    watch_state.sent_synced = true;
-                    let header = responses.header();
-                    let synced = pb::WatchResponse { header, synced: true, ..Default::default() };
-                    return Some((Ok(synced), watch_state));
-                }
-                let mut stopping = node.replica.stopping();
-                let next = tokio::select! {
-                    next = watch_state.watch.next(&node) => next.map_err(from_watch_failure),
-                    () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
-                };
-                let message = next.and_then(|update| {
-                    let reader = node.logins.present_rights(watch_state.user.as_ref());
-                    Ok(responses.update(update, &reader.map_err(status::holdfast_status)?))
-                });
-                watch_state.failed = message.is_err();
-                Some((message, watch_state))
-            }
+        let outgoing = futures::stream::unfold(Some(state), |state| async move {
+            let mut state = state?;
+            let message = state.next().await;
+            let rest = message.is_ok().then_some(state);
+            Some((message, rest))
         });
         let outgoing = rights.guard(range, status::holdfast_status, outgoing);
-        Ok(Response::new(heartbeat.add_to(until_leaderless(&self.queues.node, outgoing))))
+        Ok(Response::new(heartbeat.add_to(until_leaderless(node, outgoing))))
     }
 
     async fn request_release(
         &self,
         request: Request<pb::RequestReleaseRequest>,
     ) -> Result<Response<pb::RequestReleaseResponse>, Status> {
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let node = &self.queues.node;
+        let (metadata, request) = checked_parts(node, request)?;
         let release_request = RequestRelease {
             name: checked_name(request.name)?,
             token: if request.token == 0 { 0 } else { checked_token(request.token)? },
@@ -413,24 +367,23 @@ impl Locks for LocksService {
             reason: checked_text("reason", request.reason)?,
         };
         let token = release_request.token;
-        let caller = caller(&self.queues.node, &metadata).await?;
-        let result = locks::request_release(&self.queues.node, caller, release_request).await;
+        let caller = caller(node, &metadata).await?;
+        let result = locks::request_release(node, caller, release_request).await;
         let result = result.map_err(status::holdfast_status)?;
         let Some(result) = result else {
             let refusal = if token == 0 { LockRefusal::NotHeld } else { LockRefusal::StaleToken };
             return Err(refusal.into());
         };
-        let responses = self.responses();
-        let now = self.queues.node.cluster_time();
+        let now = node.cluster_time();
         Ok(Response::new(pb::RequestReleaseResponse {
-            header: responses.header(),
+            header: current_header(node),
             token: result.token,
             told: result.delivered,
             // The caller need not have the right to read the value.
-            holder: result
-                .holder
-                .as_ref()
-                .map(|holder| pb::Place { value: Bytes::new(), ..responses.place(holder, 0, now) }),
+            holder: result.holder.as_ref().map(|holder| pb::Place {
+                value: Bytes::new(),
+                ..wire_place(node, holder, 0, now)
+            }),
         }))
     }
 
@@ -438,8 +391,9 @@ impl Locks for LocksService {
         &self,
         request: Request<pb::ForceReleaseRequest>,
     ) -> Result<Response<pb::ForceReleaseResponse>, Status> {
+        let node = &self.queues.node;
         let client = Connection::from_extensions(request.extensions()).peer_address();
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(node, request)?;
         let (name, token) = (checked_name(request.name)?, checked_token(request.token)?);
         if request.reason.is_empty() {
             return Err(LockRefusal::NoReason.into());
@@ -448,7 +402,6 @@ impl Locks for LocksService {
             by: checked_text("by", request.by)?,
             reason: checked_text("reason", request.reason)?,
         };
-        let node = &self.queues.node;
         let caller = caller(node, &metadata).await?;
         let user = caller.user().unwrap_or_default().to_owned();
         let release = Release { name: name.clone(), token, forced: Some(force.clone()) };
@@ -472,8 +425,33 @@ impl Locks for LocksService {
             user,
             "a lock was released by force"
         );
-        Ok(Response::new(pb::ForceReleaseResponse { header: self.responses().header() }))
+        Ok(Response::new(pb::ForceReleaseResponse { header: current_header(node) }))
     }
+}
+
+/// The state of a fencing token on this member.
+fn standing(node: &Node, name: &[u8], token: i64) -> Standing {
+    let QueuePosition { first, own, ahead, view, .. } = node.queue_position(name, Some(token));
+    let has_turn =
+        |own: &QueueKey| ahead == Some(0) || own.share().is_some_and(|it| it.slot.is_some());
+    if let Some(own) = own.filter(has_turn) {
+        // A key that is not attached to its lease holds nothing, and never will again.
+        return match own.holds && own.has_token() {
+            true if own.is_exclusive() => Standing::Current,
+            true => Standing::Shared,
+            false => Standing::Stale,
+        };
+    }
+    if first.is_some_and(|first| first.record.create_revision() > token) {
+        return Standing::Stale;
+    }
+    if ahead.is_some() || token > view.revision() {
+        return Standing::Future;
+    }
+    // No key in the queue has this token. Check the uncompacted history for one that did.
+    let existed =
+        view.has_created(token, |it| queue_name(it.key()) == Some(name) && is_attached(it));
+    if existed { Standing::Stale } else { Standing::Unknown }
 }
 
 /// Releases the place with this token. Logs the release if the place belongs to another client. Returns whether
@@ -511,9 +489,26 @@ fn after_release(node: &Node, name: &[u8], token: i64) -> (Option<String>, usize
 
 /// The state of a Watch stream between two messages.
 struct WatchState {
+    node: Arc<Node>,
     watch: LockWatch,
     user: Option<Principal>,
     sent_synced: bool,
-    failed: bool,
-    _permit: StreamPermit,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl WatchState {
+    async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
+        let node = &self.node;
+        if self.watch.is_synced() && !std::mem::replace(&mut self.sent_synced, true) {
+            let header = current_header(node);
+            return Ok(pb::WatchResponse { header, synced: true, ..Default::default() });
+        }
+        let mut stopping = node.replica.stopping();
+        let update = tokio::select! {
+            next = self.watch.next(node) => next.map_err(from_watch_failure)?,
+            () = until_true(&mut stopping) => return Err(LockRefusal::Stopping.into()),
+        };
+        let reader = node.logins.present_rights(self.user.as_ref());
+        Ok(wire_update(node, update, &reader.map_err(status::holdfast_status)?))
+    }
 }

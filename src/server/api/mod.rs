@@ -23,6 +23,7 @@ use tonic::server::NamedService;
 use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
+use holdfast_election::ElectionServices;
 use holdfast_lock::QueueServices;
 use holdfast_lock::rules::UnlockRule;
 use holdfast_messages::pb::etcdserverpb::auth_server::AuthServer;
@@ -91,7 +92,7 @@ pub struct Api {
     timings: Arc<Timings>,
     send_times: Arc<SendTimes>,
     queues: QueueServices,
-    observed: Arc<holdfast_election::Observed>,
+    elections: ElectionServices,
     http_locks: Arc<holdfast_lock::http::Locks>,
     pub(crate) movable: Arc<MovableStreams>,
     options: Options,
@@ -112,8 +113,8 @@ impl Api {
             calls,
             timings,
             send_times: Arc::default(),
+            elections: ElectionServices::new(queues.clone()),
             queues,
-            observed: Arc::default(),
             http_locks,
             movable,
             options,
@@ -266,13 +267,11 @@ client_services! {
     kv: KvServer<holdfast_etcd_api::kv::KvService> = |api| holdfast_etcd_api::kv::KvService::new(api.node.clone(), api.timings.clone());
     keys: KeysServer<holdfast_etcd_api::kv::KvService> = |api| holdfast_etcd_api::kv::KvService::new(api.node.clone(), api.timings.clone());
     watch: WatchServer<holdfast_etcd_api::watch::WatchService> = watch_service;
-    lock: LockServer<holdfast_lock::etcd_service::LockService> = |api| holdfast_lock::etcd_service::LockService::new(api.queues.clone());
-    election: ElectionServer<holdfast_election::etcd_service::ElectionService> =
-        |api| holdfast_election::etcd_service::ElectionService::new(api.queues.clone(), api.observed.clone());
+    lock: LockServer<QueueServices> = |api| api.queues.clone();
+    election: ElectionServer<ElectionServices> = |api| api.elections.clone();
     locks: LocksServer<holdfast_lock::services::locks::LocksService> =
-        |api| holdfast_lock::services::locks::LocksService::new(api.queues.clone()).with_movable(api.movable.clone());
-    elections: ElectionsServer<holdfast_election::service::ElectionsService> =
-        |api| holdfast_election::service::ElectionsService::new(api.queues.clone(), api.observed.clone());
+        |api| holdfast_lock::services::locks::LocksService::new(api.queues.clone(), api.movable.clone());
+    elections: ElectionsServer<ElectionServices> = |api| api.elections.clone();
     journal: JournalServer<holdfast_lock::services::journal::JournalService> =
         |api| holdfast_lock::services::journal::JournalService { node: api.node.clone(), searching: Default::default() };
     inspector: InspectorServer<holdfast_lock::services::inspector::InspectorService> =

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tonic::Status;
 
-use crate::services::convert::{ResponseBuilder, count, wire_cause};
+use crate::services::convert::{count, wire_cause, wire_place};
 use crate::services::locks::{check_size, checked_name, checked_text, checked_ttl};
 use crate::session::messages::{Begin, FromClient, Order, OrderKind, ToClient};
 use holdfast_base::types::LeaseId;
@@ -134,8 +134,7 @@ pub(super) fn to_client(node: &Node, message: ToClient) -> pb::SessionResponse {
             Response::Granted(wire::Granted { id, token, revision, places })
         }
         ToClient::Busy { id, name, queue } => {
-            let holder =
-                queue.holder.as_ref().map(|it| ResponseBuilder { node }.place(it, 0, queue.now));
+            let holder = queue.holder.as_ref().map(|it| wire_place(node, it, 0, queue.now));
             Response::Busy(wire::Busy { id, name, holder, position: count(queue.ahead) })
         }
         ToClient::Refused { id, kind, failure } => {

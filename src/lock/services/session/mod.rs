@@ -20,7 +20,7 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
@@ -30,7 +30,7 @@ pub(crate) use forward::Uplink;
 pub use movable::MovableStreams;
 
 use self::downstream::Downstream;
-use super::locks::StreamPermit;
+
 use crate::session::messages::{Begin, FromClient, ToClient};
 use crate::session::{self, Client, Messages};
 use holdfast_base::mutant;
@@ -95,7 +95,7 @@ pub(crate) async fn start(
     uplink: Arc<Uplink>,
     movable: Arc<MovableStreams>,
     request: Request<Streaming<pb::SessionRequest>>,
-    permit: StreamPermit,
+    permit: OwnedSemaphorePermit,
 ) -> Result<Responses, Status> {
     let connection = Connection::from_extensions(request.extensions());
     connection.memory.count_as_session();

@@ -77,24 +77,16 @@ fn schedule(keys: &[u64], span: Duration) -> impl Iterator<Item = (Duration, &[u
 
 async fn has_successor(node: &Node) -> bool {
     let is_leaderless = *node.replica.watch_leaderless().borrow();
-    !is_leaderless && other_voters(node).any(|it| std::future::ready(has_room(&it))).await
-}
-
-fn other_voters(node: &Node) -> FuturesUnordered<impl Future<Output = MemberOverview>> {
     let others =
         node.replica.voters_in_log().into_iter().filter(|id| *id != node.identity().member_id);
-    others.map(|id| report::ask(node, id)).collect()
+    let reports: FuturesUnordered<_> = others.map(|id| report::ask(node, id)).collect();
+    !is_leaderless && reports.any(|it| std::future::ready(has_room(&it))).await
 }
 
 /// A member of a release that does not report its capacity is assumed to have room.
 fn has_room(member: &MemberOverview) -> bool {
-    member.answers && room(member) != Some(0)
-}
-
-/// How many further sessions the member can take, if it reports that.
-fn room(member: &MemberOverview) -> Option<u64> {
-    let report = member.report.as_ref()?;
-    Some(report.session_capacity?.saturating_sub(report.sessions?))
+    let load = member.report.as_ref().and_then(|it| it.sessions.zip(it.session_capacity));
+    member.answers && load.is_none_or(|(sessions, capacity)| sessions < capacity)
 }
 
 #[cfg(test)]
