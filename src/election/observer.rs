@@ -6,6 +6,9 @@
 //! ```
 //!
 //! An observer that needs older states, because it resumes or reads slowly, has a tracker of its own until it has caught up.
+//!
+//! The user of the first observer pays for the shared tracker. If the client budget takes it from that user, the observers
+//! of other users continue with a new one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -18,6 +21,7 @@ use crate::leader::{ElectionState, Step, Tracker};
 use holdfast_base::sync::{locked, until_true};
 use holdfast_fairness::budget::{Account, Charge};
 use holdfast_fairness::fair;
+use holdfast_fairness::payer::Payer;
 use holdfast_node::Node;
 use holdfast_raft::replica::Failure;
 
@@ -38,6 +42,8 @@ struct Recent {
     /// No state after this revision is missing.
     since: i64,
     size_bytes: usize,
+    /// Who pays for the tracker.
+    payer: Payer,
     /// Why no further state follows.
     failure: Option<Failure>,
 }
@@ -62,22 +68,25 @@ impl Recent {
 
 impl Observed {
     /// The recent states of `name`. They miss nothing after a revision that is read afterwards.
-    fn subscribe(self: &Arc<Self>, node: &Arc<Node>, name: &Bytes) -> watch::Receiver<Recent> {
+    fn subscribe(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        name: &Bytes,
+        payer: Payer,
+    ) -> watch::Receiver<Recent> {
         let mut all = locked(&self.0);
         if let Some(sender) = all.get(name) {
             return sender.subscribe();
         }
+        // The tracker may outlast the connection of its first observer.
+        let account = Account::open(node.memory_guard.client_budget(), None, Arc::default());
+        account.set_payer(payer.clone());
         let (states, since) = (VecDeque::new(), node.store().revision());
-        let (sender, receiver) =
-            watch::channel(Recent { states, first_number: 1, since, size_bytes: 0, failure: None });
+        let recent = Recent { states, first_number: 1, since, size_bytes: 0, payer, failure: None };
+        let (sender, receiver) = watch::channel(recent);
         // The name may be part of a large request.
         let name = Bytes::copy_from_slice(name);
         all.insert(name.clone(), sender.clone());
-        // The tracker may outlast the connection of its first observer.
-        let account = Account::open(node.memory_guard.client_budget(), None, Arc::default());
-        if let Some(flow) = fair::current() {
-            account.set_payer(flow.payer());
-        }
         node.background().spawn(self.clone().serve(node.clone(), name, sender, account));
         receiver
     }
@@ -128,8 +137,10 @@ async fn publish(
 
 /// Follows an election: returns the current state first, then each proclamation, each new leader and each vacancy.
 pub struct Observer {
+    observed: Arc<Observed>,
     node: Arc<Node>,
     name: Bytes,
+    payer: Payer,
     recent: watch::Receiver<Recent>,
     /// The state to return before all others.
     first: Option<ElectionState>,
@@ -160,14 +171,26 @@ impl Observer {
         if !charge.grow_lasting(OBSERVER_BYTES + name.len()) {
             return Err(Failure::TooManyRequests);
         }
-        let recent = observed.subscribe(node, &name);
+        let payer = fair::current().map(|flow| flow.payer()).unwrap_or_default();
+        let recent = observed.subscribe(node, &name, payer.clone());
         let (mut first, mut number) = (None, 0);
         if !(node.store().compacted().max(1)..=node.store().revision()).contains(&revision) {
             number = recent.borrow().next_number();
             revision = first.insert(ElectionState::present(node, &name)).revision;
         }
-        let (node, joined_at, catching_up) = (node.clone(), revision, None);
-        Ok(Observer { node, name, recent, first, number, joined_at, revision, catching_up, charge })
+        Ok(Observer {
+            observed: observed.clone(),
+            node: node.clone(),
+            name,
+            payer,
+            recent,
+            first,
+            number,
+            joined_at: revision,
+            revision,
+            catching_up: None,
+            charge,
+        })
     }
 
     /// All states from now on. The stream ends after a failure.
@@ -197,6 +220,12 @@ impl Observer {
             match self.next_recent()? {
                 Next::State(state) => return Ok(state),
                 Next::Later => self.recent.changed().await.or(Err(Failure::Stopping))?,
+                Next::Evicted => {
+                    self.recent =
+                        self.observed.subscribe(&self.node, &self.name, self.payer.clone());
+                    // It joins as one that resumes.
+                    self.number = 0;
+                }
                 Next::Missed => {
                     self.number = self.recent.borrow().next_number();
                     let Observer { node, name, revision, charge, .. } = self;
@@ -209,8 +238,12 @@ impl Observer {
 
     fn next_recent(&mut self) -> Result<Next, Failure> {
         let recent = self.recent.borrow_and_update();
-        if let Some(failure) = &recent.failure {
-            return Err(failure.clone());
+        match &recent.failure {
+            Some(Failure::TooManyRequests) if recent.payer != self.payer => {
+                return Ok(Next::Evicted);
+            }
+            Some(failure) => return Err(failure.clone()),
+            None => {}
         }
         if self.number < recent.first_number {
             if self.revision < recent.since {
@@ -234,4 +267,6 @@ enum Next {
     State(ElectionState),
     Later,
     Missed,
+    /// Another user has lost the tracker.
+    Evicted,
 }

@@ -2,6 +2,7 @@
 
 use tonic::{Code, Streaming};
 
+use super::auth::{FLAGS, by, guard};
 use super::*;
 use holdfast_messages::pb::etcdserverpb::CompactionRequest;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
@@ -203,4 +204,39 @@ async fn a_slow_observer_returns_to_the_shared_watch_after_a_compaction() {
     }
     assert!(received < PROCLAMATIONS, "the observer has not fallen behind");
     eventually(node, "one watch", || (node.hub().stats().watchers == 1).then_some(())).await;
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn an_observer_continues_when_the_user_of_the_first_one_is_evicted() {
+    let cluster = cluster(1, &FLAGS).await;
+    let channel = cluster[0].connect().await;
+    let (root, u) = guard(&channel).await;
+    let mut elections = ElectionsClient::new(channel);
+    let request = CampaignRequest { name: "rw".into(), ..campaign("alice", None) };
+    let term = elections.campaign(by(&root, request)).await.unwrap().into_inner().term;
+    let mut proclaim = async |value: String| {
+        let request = ProclaimRequest { name: "rw".into(), term, value: value.into() };
+        elections.proclaim(by(&root, request)).await.unwrap();
+    };
+    let observe = async |token: &str| {
+        let request = by(token, ObserveRequest { name: "rw".into(), after_revision: 0 });
+        let mut elections = ElectionsClient::new(cluster[0].connect().await);
+        let mut stream = elections.observe(request).await.unwrap().into_inner();
+        next(&mut stream).await;
+        stream
+    };
+    let (mut first, mut second) = (observe(&u).await, observe(&root).await);
+
+    // The tracker keeps the value, which makes its account the heaviest.
+    proclaim("x".repeat(1 << 20)).await;
+    next(&mut first).await;
+    next(&mut second).await;
+    let budget = cluster[0].node().memory_guard.client_budget();
+    budget.set_limit_bytes(32 << 20);
+    budget.shed();
+
+    assert!(within("the refusal", first.message()).await.is_err());
+    proclaim("later".into()).await;
+    assert_eq!(next(&mut second).await.1, format!("updated later@{term} of alice"));
 }
