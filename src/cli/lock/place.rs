@@ -131,6 +131,22 @@ pub enum ReleaseResult {
     Unknown(String),
 }
 
+impl ReleaseResult {
+    fn of(
+        released: Result<(), Error>,
+        closed: Result<Closed, Error>,
+        has_noted_exit: bool,
+    ) -> Self {
+        match (released, closed) {
+            (Err(Error::Lost(loss)), _) => Self::Gone(reason(loss)),
+            // A session that outlasts the release has no lock.
+            (_, Ok(Closed::Revoked)) | (Ok(()), Err(_)) => Self::Released { has_noted_exit },
+            (_, Ok(Closed::NoSession)) => Self::Gone(LEASE_ENDED.to_owned()),
+            (Err(_), Err(error)) => Self::Unknown(error.to_string()),
+        }
+    }
+}
+
 impl HeldPlace {
     pub fn new(client: Client, held: Held, wanted: Wanted) -> HeldPlace {
         // Without a confirmed renewal, every deadline has passed.
@@ -162,16 +178,9 @@ impl HeldPlace {
         }
         let (held, exit_code) =
             (ManuallyDrop::into_inner(self.held), exit_code.filter(|_| known.is_none()));
-        match (known, release_and_close(&self.client, held, exit_code).await) {
-            (Some(loss), _) | (None, (Err(Error::Lost(loss)), _)) => {
-                ReleaseResult::Gone(reason(loss))
-            }
-            (None, (_, Ok(Closed::Revoked))) => {
-                ReleaseResult::Released { has_noted_exit: has_noted_exit(&self.grant) }
-            }
-            (None, (_, Ok(Closed::NoSession))) => ReleaseResult::Gone(LEASE_ENDED.to_owned()),
-            (None, (_, Err(error))) => ReleaseResult::Unknown(error.to_string()),
-        }
+        let (released, closed) = release_and_close(&self.client, held, exit_code).await;
+        let released = known.map_or(released, |loss| Err(Error::Lost(loss)));
+        ReleaseResult::of(released, closed, has_noted_exit(&self.grant))
     }
 }
 
@@ -216,6 +225,14 @@ fn update(state: &mut HoldState, client: &Client, grant: &Grant) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_confirmed_release_counts_although_the_close_fails() {
+        let silence = || Error::Unavailable("no answer".into());
+        let result = |released| ReleaseResult::of(released, Err(silence()), false);
+        assert!(matches!(result(Ok(())), ReleaseResult::Released { has_noted_exit: false }));
+        assert!(matches!(result(Err(silence())), ReleaseResult::Unknown(_)));
+    }
 
     #[test]
     fn the_holder_is_named_as_far_as_it_is_known() {

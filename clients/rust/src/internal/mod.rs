@@ -33,6 +33,7 @@ pub fn note_finished(grant: &Grant) {
 }
 
 /// Releases the only hold of `client` and closes it, without waiting in between, so that the cluster needs one commit.
+/// The release succeeds only if the cluster has confirmed it or the end of the session.
 pub async fn release_and_close(
     client: &Client,
     held: Held,
@@ -41,7 +42,11 @@ pub async fn release_and_close(
     if let Some(code) = exit_code {
         held.view.handle(|ticket| Event::Exited(ticket, code));
     }
-    tokio::join!(biased; held.release(), client.close())
+    let session = held.view.session.clone();
+    match tokio::join!(biased; held.release(), client.close()) {
+        (Ok(()), Err(error)) if session.has_unanswered_leave() => (Err(error.clone()), Err(error)),
+        results => results,
+    }
 }
 
 /// Whether the history of the locks has the exit code of [`release_and_close`].

@@ -252,6 +252,8 @@ pub struct Machine {
     pub(crate) unreported: Unreported,
     /// Whether the cluster has confirmed the code of [`Event::Exited`].
     pub(crate) has_noted_exit: bool,
+    /// Whether closing has ended the wait for the answer to a Leave.
+    pub(crate) has_unanswered_leave: bool,
     /// The time of the current step.
     now: Duration,
     orders: Vec<Order>,
@@ -276,6 +278,7 @@ impl Machine {
             requests: Requests::default(),
             unreported: Unreported::default(),
             has_noted_exit: false,
+            has_unanswered_leave: false,
             now: Duration::ZERO,
             orders: Vec::new(),
         }

@@ -489,6 +489,7 @@ impl Machine {
     /// The session has ended, with all its places.
     pub(super) fn end_places(&mut self) {
         let cause = (!self.is_closing()).then_some(Cause::SessionEnded);
+        self.has_unanswered_leave |= self.is_closing() && !self.requests.leaving.is_empty();
         for id in self.requests.leaving.keys().copied().collect::<Vec<_>>() {
             self.left(id, cause);
         }

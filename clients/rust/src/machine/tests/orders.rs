@@ -252,6 +252,21 @@ fn close_moves_to_another_member_and_reports_its_outcome() {
 }
 
 #[test]
+fn a_close_that_fails_tells_whether_the_leave_was_answered() {
+    for is_answered in [false, true] {
+        let mut scene = Scene::holding(settings());
+        scene.step(Event::Leave(1));
+        scene.step(Event::Close);
+        if is_answered {
+            scene.receive(left(1));
+        }
+        scene.at(5.0).tick();
+        assert!(matches!(scene.machine.status().closed, Some(Err(Error::Unavailable(_)))));
+        assert_eq!(scene.machine.has_unanswered_leave, !is_answered);
+    }
+}
+
+#[test]
 fn close_ends_a_session_that_is_being_opened_and_opens_no_other() {
     let closing = || {
         let mut scene = Scene::open(settings());
