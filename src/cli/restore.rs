@@ -189,52 +189,44 @@ pub fn restore(options: Options) -> ExitCode {
         Ok(found) => found,
         Err(error) => return exit_with_error(error, ExitCode::from(2)),
     };
+    match restore_member(&options, &member, &config) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => exit_with_error(error, ExitCode::FAILURE),
+    }
+}
+
+fn restore_member(
+    options: &Options,
+    member: &NewMember,
+    config: &Config,
+) -> Result<(), Box<dyn Error>> {
     private::restrict_umask();
     let owner = fs::metadata(&member.data_dir)
         .ok()
         .filter(|it| it.uid() != 0 && rustix::process::geteuid().is_root());
-    let (file, _scratch) = match options.source() {
-        Ok(source) => source,
-        Err(error) => return exit_with_error(error, ExitCode::FAILURE),
-    };
+    let (file, _scratch) = options.source()?;
     let total = fs::metadata(&file).map_or(0, |metadata| metadata.len());
     let mut progress = Progress::new("restoring", total);
-    let plan = options.plan(&config);
-    let restored = from_file::restore(&file, plan, &member, &mut |bytes| progress.show(bytes));
+    let plan = options.plan(config);
+    let restored = from_file::restore(&file, plan, member, &mut |bytes| progress.show(bytes))?;
     drop(progress);
-    match restored {
-        Ok(restored) => {
-            if config.force_new_cluster
-                && member.members.len() > 1
-                && let Err(error) = force_new_cluster::disarm(&member.data_dir)
-            {
-                return exit_with_error(error, ExitCode::FAILURE);
-            }
-            if let Err(error) = owner.map_or(Ok(()), |owner| give_to(&owner, &member.data_dir)) {
-                return exit_with_error(
-                    format_args!(
-                        "cannot chown the restored files to the directory's owner: {error}"
-                    ),
-                    ExitCode::FAILURE,
-                );
-            }
-            report(&restored, &member);
-            if !plan.is_move() && !options.empty {
-                println!("{LOSS_ADVICE}");
-            }
-            let of_flags = config.warnings.iter().map(|warning| printable(&hide(warning)));
-            let of_files = restored
-                .dropped_runs
-                .warning()
-                .into_iter()
-                .chain(private::warning(&member.data_dir));
-            for warning in warnings(&restored, plan).into_iter().chain(of_flags).chain(of_files) {
-                eprintln!("holdfast: {warning}");
-            }
-            ExitCode::SUCCESS
-        }
-        Err(error) => exit_with_error(error, ExitCode::FAILURE),
+    if config.force_new_cluster && member.members.len() > 1 {
+        force_new_cluster::disarm(&member.data_dir)?;
     }
+    owner.map_or(Ok(()), |owner| give_to(&owner, &member.data_dir)).map_err(|error| {
+        format!("cannot chown the restored files to the directory's owner: {error}")
+    })?;
+    report(&restored, member);
+    if !plan.is_move() && !options.empty {
+        println!("{LOSS_ADVICE}");
+    }
+    let of_flags = config.warnings.iter().map(|warning| printable(&hide(warning)));
+    let of_files =
+        restored.dropped_runs.warning().into_iter().chain(private::warning(&member.data_dir));
+    for warning in warnings(&restored, plan).into_iter().chain(of_flags).chain(of_files) {
+        eprintln!("holdfast: {warning}");
+    }
+    Ok(())
 }
 
 /// After root has restored into the directory of a service, that service must be able to write the files.
