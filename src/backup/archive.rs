@@ -2,15 +2,16 @@
 //! `db` of an etcd member.
 
 use std::fs::{File, TryLockError};
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use sha2::{Digest, Sha256};
 
+use super::bolt::BoltError;
 use super::etcd::{EtcdError, EtcdFile};
 use super::format::{HASH_BYTES, Header, MAGIC, may_have_hash};
 use super::reader::{ReadError, Reader};
-use holdfast_state_machine::{Pair, stored_incarnation};
+use holdfast_state_machine::{Fault, Pair, stored_incarnation};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
@@ -20,6 +21,10 @@ pub enum ArchiveError {
     Snapshot(#[from] ReadError),
     #[error(transparent)]
     Etcd(#[from] EtcdError),
+    #[error(transparent)]
+    Bolt(#[from] BoltError),
+    #[error(transparent)]
+    State(#[from] Fault),
     #[error("the content does not match the trailing hash: the file is damaged; use another copy")]
     WrongHash,
     #[error(
@@ -153,11 +158,7 @@ impl Archive {
                 read_snapshot(file, |key, value| visit((key.to_vec(), value.to_vec())))
             }
             Format::Etcd(file) => {
-                let read = file.read(|pair| visit(pair).map_err(EarlyExit::Visit));
-                read.map_err(|stop| match stop {
-                    EarlyExit::Visit(error) => error,
-                    EarlyExit::Read(error) => ArchiveError::from(error).into(),
-                })
+                file.read(|pair| visit(pair).map_err(Stop)).map_err(|Stop(error)| error)
             }
         }
     }
@@ -169,15 +170,18 @@ pub fn cluster_name(path: &Path) -> Option<String> {
     Some(format!("{id}-{}", stored_incarnation(&member?)?))
 }
 
-/// Why reading has ended early.
-enum EarlyExit<E> {
-    Visit(E),
-    Read(EtcdError),
+/// The error of a caller of [`Archive::read`], into which those of etcd's format convert.
+struct Stop<E>(E);
+
+impl<E: From<ArchiveError>> From<EtcdError> for Stop<E> {
+    fn from(error: EtcdError) -> Stop<E> {
+        Stop(ArchiveError::from(error).into())
+    }
 }
 
-impl<E> From<EtcdError> for EarlyExit<E> {
-    fn from(error: EtcdError) -> EarlyExit<E> {
-        EarlyExit::Read(error)
+impl<E: From<ArchiveError>> From<BoltError> for Stop<E> {
+    fn from(error: BoltError) -> Stop<E> {
+        EtcdError::from(error).into()
     }
 }
 
@@ -193,12 +197,8 @@ fn hash(file: &mut File, bytes: u64) -> io::Result<([u8; HASH_BYTES], [u8; HASH_
     file.rewind()?;
     let mut hash = Sha256::new();
     let mut content = BufReader::with_capacity(1 << 16, &mut *file).take(bytes);
-    let mut buffer = vec![0; 1 << 16];
-    loop {
-        match content.read(&mut buffer)? {
-            0 => break,
-            read => hash.update(&buffer[..read]),
-        }
+    while let read @ 1.. = content.fill_buf().inspect(|part| hash.update(part))?.len() {
+        content.consume(read);
     }
     file.seek(SeekFrom::Start(bytes))?;
     let mut rest = Vec::new();

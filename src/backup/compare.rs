@@ -19,14 +19,6 @@ const MAX_EXAMPLES: usize = 10;
 /// How many consecutive revisions are hashed together.
 const REVISIONS_PER_SPAN: i64 = 1 << 12;
 
-#[derive(Debug, thiserror::Error)]
-pub enum CompareError {
-    #[error(transparent)]
-    File(#[from] ArchiveError),
-    #[error(transparent)]
-    State(#[from] Fault),
-}
-
 /// The totals of one state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -63,7 +55,7 @@ pub struct Difference {
 /// # Errors
 ///
 /// If a file cannot be read.
-pub fn compare(mut files: [Archive; 2], with_revisions: bool) -> Result<Comparison, CompareError> {
+pub fn compare(mut files: [Archive; 2], with_revisions: bool) -> Result<Comparison, ArchiveError> {
     let [one, other] = files.each_mut().map(Tables::read);
     let tables = [one?, other?];
     let floor = tables[0].numbers.compacted.max(tables[1].numbers.compacted);
@@ -133,28 +125,22 @@ struct Tables {
 enum EarlyExit {
     /// All tables were read, and the rest of the file is not needed.
     Done,
-    Failed(CompareError),
+    Failed(ArchiveError),
 }
 
 impl From<ArchiveError> for EarlyExit {
     fn from(error: ArchiveError) -> EarlyExit {
-        EarlyExit::Failed(error.into())
-    }
-}
-
-impl From<Fault> for EarlyExit {
-    fn from(error: Fault) -> EarlyExit {
-        EarlyExit::Failed(error.into())
+        EarlyExit::Failed(error)
     }
 }
 
 impl Tables {
-    fn read(file: &mut Archive) -> Result<Tables, CompareError> {
+    fn read(file: &mut Archive) -> Result<Tables, ArchiveError> {
         let (mut numbers, mut auth_enabled) = (None, false);
         let (mut leases, mut users, mut roles) =
             <(BTreeMap<_, _>, BTreeMap<_, _>, BTreeMap<_, _>)>::default();
         let read = file.read(|pair| {
-            match StatePart::decode(&pair)? {
+            match StatePart::decode(&pair).map_err(ArchiveError::from)? {
                 StatePart::Meta(found) => numbers = Some(found),
                 StatePart::Lease { id, ttl_seconds, .. } => _ = leases.insert(id, ttl_seconds),
                 StatePart::AuthMeta { enabled, .. } => auth_enabled = enabled,
@@ -170,11 +156,7 @@ impl Tables {
         if let Err(EarlyExit::Failed(error)) = read {
             return Err(error);
         }
-        let missing = || Fault::Corrupt {
-            what: "the state".to_owned(),
-            reason: "it has no revision".to_owned(),
-        };
-        let numbers = numbers.ok_or_else(missing)?;
+        let numbers = numbers.ok_or_else(|| Fault::corrupt("the state", "it has no revision"))?;
         Ok(Tables { numbers, leases, auth_enabled, users, roles })
     }
 }
@@ -205,7 +187,7 @@ impl KeyDigest {
 }
 
 impl Keys {
-    fn read(file: &mut Archive, hasher: &RandomState, floor: i64) -> Result<Keys, CompareError> {
+    fn read(file: &mut Archive, hasher: &RandomState, floor: i64) -> Result<Keys, ArchiveError> {
         let mut keys = Keys { live: HashMap::new(), changes: 0, spans: BTreeMap::new() };
         read_records(file, |record| {
             let (key, live) = (hasher.hash_one(record.key()), KeyDigest::new(record, hasher));
@@ -242,7 +224,7 @@ impl Keys {
     }
 }
 
-fn read_records(file: &mut Archive, mut visit: impl FnMut(&Record)) -> Result<(), CompareError> {
+fn read_records(file: &mut Archive, mut visit: impl FnMut(&Record)) -> Result<(), ArchiveError> {
     file.read(|pair| {
         if let StatePart::Record(record) = StatePart::decode(&pair)? {
             visit(&record);
@@ -257,7 +239,7 @@ fn describe_differing_keys(
     hasher: &RandomState,
     different: &BTreeSet<u64>,
     with_revisions: bool,
-) -> Result<Vec<String>, CompareError> {
+) -> Result<Vec<String>, ArchiveError> {
     let mut found: BTreeMap<Vec<u8>, [Option<Record>; 2]> = BTreeMap::new();
     for (at, file) in files.iter_mut().enumerate() {
         read_records(file, |record| {
@@ -300,7 +282,7 @@ fn first_difference(
     hasher: &RandomState,
     floor: i64,
     span: i64,
-) -> Result<i64, CompareError> {
+) -> Result<i64, ArchiveError> {
     let mut changes: [BTreeMap<Revision, (u64, KeyDigest)>; 2] = Default::default();
     for (file, changes) in files.iter_mut().zip(&mut changes) {
         read_records(file, |record| {

@@ -5,6 +5,7 @@
 
 use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom};
 
+use super::bolt::u32_at;
 use super::format::{
     BLOCK_HEADER_BYTES, FORMAT, HASH_BYTES, HEAD_BYTES, Header, MAGIC, MAX_BLOCK_BYTES,
     block_checksum, head_checksum, may_have_hash, split_pairs,
@@ -142,11 +143,6 @@ impl<R: Read + Seek> Reader<R> {
 
 fn damaged(at: u64, what: String) -> ReadError {
     ReadError::Damaged { at, what }
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    let four = bytes[at..at + 4].try_into().expect("four bytes");
-    u32::from_le_bytes(four)
 }
 
 #[cfg(test)]

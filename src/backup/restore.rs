@@ -1,5 +1,6 @@
 //! Restores a member from a file; checks and inspects files.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -7,12 +8,13 @@ use super::archive::{Archive, ArchiveError};
 use super::dropped_runs::DroppedRuns;
 use super::format::Header;
 use super::new_cluster::{FirstRevision, NewMember, PauseError, Plan, RestoredMember, finish};
-use super::summary::{Pairs, StateSummary, Summarizer};
+use super::summary::{StateSummary, Summarizer};
 use super::swap::{self, Locked, SwapError};
 use holdfast_base::vfs::OsVfs;
 use holdfast_mvcc::HashKv;
 use holdfast_node::DataDir;
 use holdfast_node::restore::{BuildError, DataDirBuilder};
+use holdfast_sled_store::Memory;
 use holdfast_state_machine::{
     BLIND_BUMP_REVISION, Fault, LeasedKeys, Machine, Pair, Restoration, RestoreRebase, TokenDigits,
 };
@@ -264,13 +266,12 @@ pub fn inspect(file: &Path) -> Result<Contents, RestoreError> {
 fn inspect_file(file: &Path) -> Result<Contents, Failure> {
     let mut archive = Archive::open(file, true)?;
     let unchanged = RestoreRebase { bump_revision: 0, mark_compacted: false, forget_leases: false };
-    let mut pairs = Pairs::default();
+    let mut pairs = BTreeMap::new();
     archive.read(|pair| {
-        pairs.0.extend(unchanged.convert(pair)?);
+        pairs.extend(unchanged.convert(pair)?);
         Ok::<(), Failure>(())
     })?;
-    let machine = Machine::load(&pairs)?;
-    drop(pairs);
+    let machine = Machine::load(&Memory::with_pairs(pairs))?;
     let (header, summary) = (archive.header().clone(), StateSummary::from_machine(&machine));
     check_revision(&header, summary.revision)?;
     let bytes = std::fs::metadata(file).map_err(ArchiveError::from)?.len();

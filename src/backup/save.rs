@@ -103,9 +103,8 @@ impl SnapshotStreamer {
         let (end, ended) = oneshot::channel();
         let node = node.clone();
         node.clone().replica.spawn(async move {
-            let pieces = PieceSender::new(pieces, send_timeout);
             let outcome = tokio::select! {
-                result = send(&node, image, header, pieces) => result,
+                result = send(&node, image, header, pieces, send_timeout) => result,
                 () = until_true(&mut stopping) => Err(Failure::Stopping),
             };
             drop(permit);
@@ -151,21 +150,6 @@ fn is_too_slow(bytes: u64, time: Duration) -> bool {
 }
 
 impl PieceSender {
-    fn new(pieces: mpsc::Sender<Piece>, send_timeout: Duration) -> PieceSender {
-        PieceSender {
-            pieces,
-            send_timeout,
-            remaining_bytes: 0,
-            started_at: Instant::now(),
-            sent_bytes: 0,
-        }
-    }
-
-    /// Sets the size of the file and starts measuring the rate.
-    fn begin(&mut self, bytes: u64) {
-        (self.remaining_bytes, self.started_at) = (bytes, Instant::now());
-    }
-
     async fn put(&mut self, bytes: Vec<u8>) -> Result<(), Failure> {
         let mut bytes = Bytes::from(bytes);
         while !bytes.is_empty() {
@@ -190,11 +174,11 @@ impl PieceSender {
 /// Runs one step of `work` on `state`, and fails if the client has disconnected.
 async fn step<S: Send + 'static, T: Send + 'static>(
     node: &Node,
-    sender: &PieceSender,
+    pieces: &mpsc::Sender<Piece>,
     mut state: S,
     work: impl FnOnce(&mut S) -> Result<T, Fault> + Send + 'static,
 ) -> Result<(S, T), Failure> {
-    if sender.pieces.is_closed() {
+    if pieces.is_closed() {
         node.replica.in_background(move || drop(state)).await?;
         return Err(Failure::Stopping);
     }
@@ -211,7 +195,8 @@ async fn send(
     node: &Node,
     image: Image,
     header: Header,
-    mut sender: PieceSender,
+    pieces: mpsc::Sender<Piece>,
+    send_timeout: Duration,
 ) -> Result<(), Failure> {
     let start = |(image, header): &mut (Image, Header)| {
         let of_sessions = Some(image.longest_session_ttl_seconds());
@@ -220,21 +205,23 @@ async fn send(
         etcd::Encoder::plan(image.clone(), header.clone())
     };
     // Both have large tables, which only `step` frees outside the runtime.
-    let (mut planning, mut plan) = (step(node, &sender, (image, header), start).await?, None);
+    let (mut planning, mut plan) = (step(node, &pieces, (image, header), start).await?, None);
     while plan.is_none() {
-        (planning, plan) = step(node, &sender, planning, |(_, it)| it.advance()).await?;
+        (planning, plan) = step(node, &pieces, planning, |(_, it)| it.advance()).await?;
     }
     let plan = plan.expect("the loop has ended");
-    sender.begin(etcd::file_bytes(plan));
+    let (remaining_bytes, started_at) = (etcd::file_bytes(plan), Instant::now());
+    let mut sender =
+        PieceSender { pieces, send_timeout, remaining_bytes, started_at, sent_bytes: 0 };
     let restart = move |planning: &mut Option<((Image, Header), etcd::Encoder)>| {
         let ((image, header), planner) = planning.take().expect("it runs once");
         drop(planner);
         etcd::Encoder::write(plan, image, header)
     };
-    let (_, mut encoder) = step(node, &sender, Some(planning), restart).await?;
+    let (_, mut encoder) = step(node, &sender.pieces, Some(planning), restart).await?;
     loop {
         let encode = |it: &mut etcd::Encoder| Ok((it.advance()?.is_some(), it.take()));
-        let (next, (is_done, bytes)) = step(node, &sender, encoder, encode).await?;
+        let (next, (is_done, bytes)) = step(node, &sender.pieces, encoder, encode).await?;
         encoder = next;
         let sent = sender.put(bytes).await;
         if is_done || sent.is_err() {
@@ -250,8 +237,13 @@ mod tests {
     /// How many bytes of a file of `size` a client receives if it reads one piece per `pause`.
     async fn take(size: usize, pause: Duration) -> (usize, Result<(), Failure>) {
         let (pieces, mut receiver) = mpsc::channel(MAX_BUFFERED_PIECES);
-        let mut pieces = PieceSender::new(pieces, SEND_TIMEOUT);
-        pieces.remaining_bytes = size as u64;
+        let mut pieces = PieceSender {
+            pieces,
+            send_timeout: SEND_TIMEOUT,
+            remaining_bytes: size as u64,
+            started_at: Instant::now(),
+            sent_bytes: 0,
+        };
         let sending = tokio::spawn(async move { pieces.put(vec![0; size]).await });
         let mut bytes = 0;
         while let Some(piece) = receiver.recv().await {

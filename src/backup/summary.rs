@@ -6,15 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
-use std::io;
-use std::ops::Bound;
 use std::time::Duration;
 
 use foldhash::quality::RandomState;
 use foldhash::{HashMap, HashSet};
 
 use holdfast_base::types::LeaseId;
-use holdfast_sled_store::{Batch, Change, Engine};
+use holdfast_sled_store::Memory;
 use holdfast_state_machine::{
     ClusterVersion, Fault, Machine, Pair, StatePart, names_lease, queue_key, queue_name,
     rw_mutex_of, schema,
@@ -65,7 +63,7 @@ impl Outline {
 /// Builds a summary from the pairs of a state. The tables must come first.
 #[derive(Default)]
 pub struct Summarizer {
-    tables: Pairs,
+    tables: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Each key that is on a lease or in a queue, after the records so far.
     attached: HashMap<Box<[u8]>, Attached>,
     /// The hash of each key that exists after the records so far.
@@ -97,7 +95,7 @@ impl Summarizer {
             return Ok(());
         }
         if key.first() != Some(&schema::RECORD_PREFIX) {
-            self.tables.0.insert(key.clone(), value.clone());
+            self.tables.insert(key.clone(), value.clone());
             return Ok(());
         }
         let StatePart::Record(record) = StatePart::decode(pair)? else { return Ok(()) };
@@ -125,21 +123,16 @@ impl Summarizer {
     ///
     /// If a member could not start with the state.
     pub fn finish(self) -> Result<(StateSummary, Outline), Fault> {
-        let machine = Machine::load(&self.tables)?;
-        drop(self.tables);
+        let machine = Machine::load(&Memory::with_pairs(self.tables))?;
         let summary = StateSummary::from_machine(&machine);
         if self.last_revision > summary.revision {
-            return Err(Fault::Corrupt {
-                what: format!("revision {}", self.last_revision),
-                reason: format!("the state is at revision {}", summary.revision),
-            });
+            let reason = format!("the state is at revision {}", summary.revision);
+            return Err(Fault::corrupt(format!("revision {}", self.last_revision), reason));
         }
         let (mut locks, mut lock_leases) = (HashSet::default(), HashSet::default());
         for (key, &Attached { exists, is_place, lease, named_lease }) in &self.attached {
-            let corrupt = |kind: &str, reason| Fault::Corrupt {
-                what: format!("{kind} {}", key.escape_ascii()),
-                reason,
-            };
+            let corrupt =
+                |kind, reason| Fault::corrupt(format!("{kind} {}", key.escape_ascii()), reason);
             if !exists {
                 return Err(corrupt("place", "the key is missing".to_owned()));
             } else if lease.is_none() {
@@ -160,45 +153,6 @@ impl Summarizer {
         lock_leases.sort_unstable();
         let summary = StateSummary { keys: self.live.len(), locks: locks.len(), ..summary };
         Ok((summary, Outline { machine, lock_leases }))
-    }
-}
-
-/// An in-memory storage engine from which a state machine can load the pairs of a file.
-#[derive(Default)]
-pub struct Pairs(pub BTreeMap<Vec<u8>, Vec<u8>>);
-
-impl Engine for Pairs {
-    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
-        for change in batch.changes.drain(..) {
-            match change {
-                Change::Put { key, value } => self.0.insert(key, value),
-                Change::Remove { key } => self.0.remove(&key),
-            };
-        }
-        batch.garbage.clear();
-        Ok(())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.0.get(key).cloned())
-    }
-
-    fn scan(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
-        let from = (Bound::Included(prefix), Bound::Unbounded);
-        for (key, value) in self.0.range::<[u8], _>(from) {
-            if !key.starts_with(prefix) || !visit(key, value) {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    fn size_bytes(&self) -> u64 {
-        0
     }
 }
 
@@ -245,7 +199,7 @@ mod tests {
                     all.iter().enumerate().filter(|(at, _)| *at != missing).map(|(_, it)| it);
                 let mut summarizer = Summarizer::default();
                 pairs.clone().for_each(|pair| summarizer.add(pair).unwrap());
-                let loaded = Machine::load(&Pairs(pairs.cloned().collect()));
+                let loaded = Machine::load(&Memory::with_pairs(pairs.cloned().collect()));
                 refused += usize::from(loaded.is_err());
                 assert_eq!(
                     summarizer.finish().ok().map(|(summary, _)| summary),

@@ -15,7 +15,7 @@ use std::path::Path;
 
 use super::archive::{ArchiveError, HashedFile, read_snapshot};
 use super::bolt::{Bolt, BoltError};
-use super::etcd::{self, Change, EtcdError, Layer, Metadata};
+use super::etcd::{self, Change, Layer, Metadata};
 use super::format::{Header, record_head};
 use super::key_count::{KeyCount, MAX_HASHES};
 use holdfast_base::types::MemberId;
@@ -87,7 +87,7 @@ struct TableTotals {
 }
 
 impl Tables {
-    fn read(file: &mut HashedFile) -> Result<Tables, Failure> {
+    fn read(file: &mut HashedFile) -> Result<Tables, ArchiveError> {
         let mut totals = TableTotals::default();
         if let Some(header) = file.header.clone() {
             read_snapshot(&mut file.file, |key, value| match is_record(key) {
@@ -108,7 +108,7 @@ impl Tables {
     }
 
     /// The revision of the state, whose last change is at `newest`.
-    fn revision(&self, newest: i64) -> Result<i64, Failure> {
+    fn revision(&self, newest: i64) -> Result<i64, ArchiveError> {
         let declared = match &self.writer {
             Writer::Etcd(metadata) => return Ok(metadata.revision(newest)?),
             Writer::Holdfast(header) if self.totals.is_later => return Ok(header.revision),
@@ -128,7 +128,7 @@ impl Tables {
 }
 
 impl TableTotals {
-    fn add(&mut self, layer: Layer, key: &[u8], value: &[u8]) -> Result<(), Failure> {
+    fn add(&mut self, layer: Layer, key: &[u8], value: &[u8]) -> Result<(), ArchiveError> {
         if schema::subject(key).is_none() && !self.is_later {
             let table = key[..key.len().min(1)].escape_ascii();
             return Err(invalid(format!("this release does not know the table \"{table}\"")));
@@ -156,7 +156,7 @@ impl TableTotals {
 }
 
 /// Decodes all records and adds them to `count`. Returns the revision of the last change, or zero.
-fn read_records(file: &mut HashedFile, count: &mut KeyCount<'_>) -> Result<i64, Failure> {
+fn read_records(file: &mut HashedFile, count: &mut KeyCount<'_>) -> Result<i64, ArchiveError> {
     let mut newest = 0;
     if file.header.is_some() {
         read_snapshot(&mut file.file, |key, value| {
@@ -172,7 +172,7 @@ fn read_records(file: &mut HashedFile, count: &mut KeyCount<'_>) -> Result<i64, 
                 newest = record.mod_revision().main;
                 count.add(record.key(), record.is_tombstone())?;
             }
-            Ok::<(), Failure>(())
+            Ok::<(), ArchiveError>(())
         })?;
         return Ok(newest);
     }
@@ -183,7 +183,7 @@ fn read_records(file: &mut HashedFile, count: &mut KeyCount<'_>) -> Result<i64, 
             Change::Delete { key } => count.add(&key, true)?,
             Change::Put { key, .. } => count.add(&key, false)?,
         }
-        Ok::<(), Failure>(())
+        Ok::<(), ArchiveError>(())
     })?;
     Ok(newest)
 }
@@ -196,45 +196,6 @@ fn is_record(key: &[u8]) -> bool {
     key.first() == Some(&schema::RECORD_PREFIX)
 }
 
-/// An [`ArchiveError`] into which the errors of all readers convert.
-struct Failure(ArchiveError);
-
-fn invalid(reason: impl Into<Box<dyn Error + Send + Sync>>) -> Failure {
-    Failure(io::Error::new(io::ErrorKind::InvalidData, reason).into())
-}
-
-impl From<Failure> for ArchiveError {
-    fn from(failure: Failure) -> ArchiveError {
-        failure.0
-    }
-}
-
-impl From<ArchiveError> for Failure {
-    fn from(error: ArchiveError) -> Failure {
-        Failure(error)
-    }
-}
-
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Failure {
-        Failure(error.into())
-    }
-}
-
-impl From<EtcdError> for Failure {
-    fn from(error: EtcdError) -> Failure {
-        Failure(error.into())
-    }
-}
-
-impl From<BoltError> for Failure {
-    fn from(error: BoltError) -> Failure {
-        EtcdError::from(error).into()
-    }
-}
-
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Failure {
-        invalid(fault)
-    }
+fn invalid(reason: impl Into<Box<dyn Error + Send + Sync>>) -> ArchiveError {
+    io::Error::new(io::ErrorKind::InvalidData, reason).into()
 }

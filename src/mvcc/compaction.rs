@@ -43,17 +43,13 @@ struct Pass {
 }
 
 impl Default for Scrubber {
+    /// Starts from the beginning of the history, because progress is not persisted.
     fn default() -> Scrubber {
-        Scrubber::new()
+        Scrubber { scrubbed_to: NEVER_COMPACTED, pass: None, scanned_bytes: 0, removed_bytes: 0 }
     }
 }
 
 impl Scrubber {
-    /// Starts from the beginning of the history, because progress is not persisted.
-    pub fn new() -> Scrubber {
-        Scrubber { scrubbed_to: NEVER_COMPACTED, pass: None, scanned_bytes: 0, removed_bytes: 0 }
-    }
-
     pub fn turnover(&self, space: &Space) -> Turnover {
         Turnover {
             added_bytes: space.added_bytes,

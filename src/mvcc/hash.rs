@@ -24,7 +24,7 @@ pub(super) fn hash_kv(
     cluster_version: u32,
 ) -> HashKv {
     let covered = if cluster_version >= 1 { revision } else { compacted };
-    let mut hasher = Hasher::new();
+    let mut hasher = Hasher::default();
     hasher.history(history, revision, covered);
     let hash = hasher.finish();
     HashKv {
@@ -39,18 +39,14 @@ pub struct Hasher(u64);
 
 impl Default for Hasher {
     fn default() -> Hasher {
-        Hasher::new()
+        Hasher(0xcbf2_9ce4_8422_2325)
     }
 }
 
 impl Hasher {
-    pub fn new() -> Hasher {
-        Hasher(0xcbf2_9ce4_8422_2325)
-    }
-
     /// Continues from the result `finished` of an earlier hasher.
     pub fn resume(finished: u64) -> Hasher {
-        let mut hasher = Hasher::new();
+        let mut hasher = Hasher::default();
         hasher.number(finished);
         hasher
     }
@@ -103,7 +99,7 @@ mod tests {
     use super::*;
 
     fn hash(parts: &[&[u8]]) -> u64 {
-        let mut hasher = Hasher::new();
+        let mut hasher = Hasher::default();
         for part in parts {
             hasher.bytes(part);
         }

@@ -283,37 +283,24 @@ impl<'a> Snapshot<'a> {
         let needed = limit.map_or(usize::MAX, |limit| limit.saturating_add(1));
         let mut records = Vec::new();
         let mut seen = 0;
-        match Scan::for_query(query) {
-            Scan::Forward => self.scan(&query.range, |record| {
-                seen += 1;
-                if matches_filters(query, record) {
-                    records.push(record.clone());
-                }
-                records.len() < needed
-            }),
-            Scan::Reverse => self.scan_reverse(&query.range, needed, |record| {
-                seen += 1;
-                if matches_filters(query, record) {
-                    records.push(record.clone());
-                }
-                records.len() < needed
-            }),
-            Scan::All => {
-                let max_kept = needed.saturating_mul(2).max(MIN_PART_KEYS);
-                self.scan(&query.range, |record| {
-                    seen += 1;
-                    if matches_filters(query, record) {
-                        records.push(record.clone());
-                    }
-                    if records.len() == max_kept {
-                        self.sort(&mut records, query);
-                        records.truncate(needed);
-                    }
-                    true
-                });
+        let scan = Scan::for_query(query);
+        let max_kept = needed.saturating_mul(2).max(MIN_PART_KEYS);
+        let visit = |record: &Record| {
+            seen += 1;
+            if matches_filters(query, record) {
+                records.push(record.clone());
             }
+            if scan == Scan::All && records.len() == max_kept {
+                self.sort(&mut records, query);
+                records.truncate(needed);
+            }
+            scan == Scan::All || records.len() < needed
+        };
+        match scan {
+            Scan::Forward | Scan::All => self.scan(&query.range, visit),
+            Scan::Reverse => self.scan_reverse(&query.range, needed, visit),
         }
-        let count = if records.len() < needed || matches!(Scan::for_query(query), Scan::All) {
+        let count = if records.len() < needed || scan == Scan::All {
             seen
         } else {
             self.count(&query.range)
@@ -346,6 +333,7 @@ fn last_part_start(keys: &CountedKeys, range: &KeyRange, length: usize) -> Optio
 }
 
 /// How a query scans its range.
+#[derive(PartialEq)]
 enum Scan {
     /// In key order, up to the limit.
     Forward,

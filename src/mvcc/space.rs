@@ -13,6 +13,7 @@
 //! ```
 
 use super::chain::{Chain, ChainTable};
+use super::prefixed_keys::common_prefix_bytes;
 use super::{CountedKeys, CurrentKeys, History, Record, RevisionError};
 use holdfast_base::types::Revision;
 
@@ -196,9 +197,7 @@ fn current_keys(
 fn sorted(histories: Vec<Chain>) -> Vec<Chain> {
     let mut keys = histories.iter().map(Chain::key);
     let first = keys.next().unwrap_or_default();
-    let common = keys.fold(first.len(), |common, key| {
-        first[..common].iter().zip(key).take_while(|(a, b)| a == b).count()
-    });
+    let common = keys.fold(first.len(), |common, key| common_prefix_bytes(&first[..common], key));
     // Most keys differ in the first bytes after the common prefix, so that the rest need not be compared.
     let mut sorted: Vec<(u64, Chain)> =
         histories.into_iter().map(|chain| (sort_prefix(&chain.key()[common..]), chain)).collect();

@@ -6,6 +6,7 @@ use super::{Record, RecordParts};
 use holdfast_base::encoding::{decode, decode_as, encode, encode_as};
 use holdfast_base::types::{LeaseId, Revision};
 use holdfast_sled_store::RECORD_PREFIX;
+pub use holdfast_sled_store::record_key;
 
 /// A tombstone as its key and former role.
 const FORMAT_WITH_ROLE: u8 = 2;
@@ -20,12 +21,6 @@ struct StoredRecord<'a> {
     create_revision: i64,
     version: i64,
     lease: LeaseId,
-}
-
-pub fn record_key(revision: Revision) -> [u8; 13] {
-    let mut key = [RECORD_PREFIX; 13];
-    key[1..].copy_from_slice(&revision.to_bytes());
-    key
 }
 
 /// The inverse of [`record_key`].

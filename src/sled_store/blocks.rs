@@ -55,7 +55,7 @@ pub fn first_revision(key: &[u8]) -> io::Result<Revision> {
     revision.ok_or_else(|| damaged(key, "it does not contain a revision"))
 }
 
-fn key(prefix: u8, first: Revision) -> [u8; 13] {
+pub fn key(prefix: u8, first: Revision) -> [u8; 13] {
     let mut key = [prefix; 13];
     key[1..].copy_from_slice(&first.to_bytes());
     key
@@ -128,7 +128,8 @@ pub fn read(
     mut visit: impl FnMut(Revision, &[u8]) -> bool,
 ) -> io::Result<bool> {
     let damaged = |what: &str| damaged(&block_key(first), what);
-    let mut rest = body(bytes).ok_or_else(|| damaged("its format is not known"))?;
+    let mut rest =
+        bytes.strip_prefix(&[FORMAT]).ok_or_else(|| damaged("its format is not known"))?;
     while !rest.is_empty() {
         let revision = take_revision(&mut rest, first);
         let length = decode_varint(&mut rest).ok().and_then(|length| usize::try_from(length).ok());
@@ -154,17 +155,14 @@ pub fn encode_removed(first: Revision, removed: &BTreeSet<Revision>) -> Vec<u8> 
 /// The inverse of [`encode_removed`].
 pub fn decode_removed(first: Revision, bytes: &[u8]) -> io::Result<BTreeSet<Revision>> {
     let damaged = |what: &str| damaged(&removed_key(first), what);
-    let mut rest = body(bytes).ok_or_else(|| damaged("its format is not known"))?;
+    let mut rest =
+        bytes.strip_prefix(&[FORMAT]).ok_or_else(|| damaged("its format is not known"))?;
     let mut removed = BTreeSet::new();
     while !rest.is_empty() {
         let revision = take_revision(&mut rest, first);
         removed.insert(revision.ok_or_else(|| damaged("a revision cannot be decoded"))?);
     }
     Ok(removed)
-}
-
-fn body(bytes: &[u8]) -> Option<&[u8]> {
-    bytes.split_first().filter(|(format, _)| **format == FORMAT).map(|(_, body)| body)
 }
 
 fn damaged(key: &[u8], what: &str) -> io::Error {

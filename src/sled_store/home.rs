@@ -20,12 +20,12 @@ use std::io;
 use std::mem;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use super::migration::FormerState;
 use super::sealed::Sealed;
 use super::sled::add_context_unless_damaged;
-use super::sled_files::truncate_leaves;
+use super::sled_files::{damaged, truncate_leaves};
 use super::{Engine, Memory, Packed, Sled};
 use holdfast_base::metrics::return_unused_memory;
 use holdfast_base::mutant;
@@ -392,7 +392,7 @@ impl StateDir {
         // From here on the directory must stay, because `CURRENT` may refer to it even after an error.
         directory.is_kept = true;
         self.set_current(&directory.name)?;
-        self.replaced().extend(former.map(|state| state.name));
+        locked(&self.replaced).extend(former.map(|state| state.name));
         Ok(staged.engine)
     }
 
@@ -406,12 +406,8 @@ impl StateDir {
 
     /// Removes the states that were current before.
     pub fn sweep(&self) -> io::Result<()> {
-        let replaced = mem::take(&mut *self.replaced());
+        let replaced = mem::take(&mut *locked(&self.replaced));
         replaced.iter().try_for_each(|name| remove_state(self.vfs.as_ref(), &self.root.join(name)))
-    }
-
-    fn replaced(&self) -> MutexGuard<'_, Vec<String>> {
-        locked(&self.replaced)
     }
 
     /// Reads `CURRENT`. Returns `None` if it does not exist.
@@ -469,9 +465,7 @@ impl StateDir {
     }
 
     fn damaged(&self, what: &str) -> io::Error {
-        let file = self.root.join(CURRENT);
-        let text = format!("{}: damaged at offset 0: {what}; {REPLACE_MEMBER}", file.display());
-        io::Error::new(io::ErrorKind::InvalidData, text)
+        damaged(&self.root.join(CURRENT), 0, what)
     }
 }
 

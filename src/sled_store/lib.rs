@@ -22,7 +22,7 @@
 //! | [`sealed`] | proves that a loaded state is the stored one, above any engine |
 //! | [`sled`], [`pieces`] | the engine on disk, and the small pairs that it stores |
 //! | [`sled_files`], [`flushed`], [`repair`] | the reader, checks and repairs of its files |
-//! | [`memory`] | an engine for tests |
+//! | [`memory`] | an engine for tests, and for the pairs of a backup |
 
 mod blocks;
 mod defect;
@@ -46,7 +46,7 @@ pub use flat::FlatBatch;
 pub use flat::{DeferredPuts, PutVisitor};
 pub use home::{CURRENT, Engines, MemoryEngines, StagedState, StateDir, engines};
 pub use memory::{Disk, Memory};
-pub use packed::{Packed, RECORD_PREFIX};
+pub use packed::{Packed, RECORD_PREFIX, record_key};
 pub use sled::Sled;
 pub use sled_files::{low_keys, state_bytes_read};
 pub use writer::{FlushObserver, StateWriter, StorageFault, WriterOptions};
@@ -168,4 +168,18 @@ pub trait Engine: Send {
 
     /// Bytes on disk. Zero for an engine without a disk.
     fn size_bytes(&self) -> u64;
+}
+
+/// Calls `visit` with each pair whose key begins with `prefix`, until it returns an error.
+pub fn try_scan<E: From<io::Error>>(
+    engine: &dyn Engine,
+    prefix: u8,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut result = Ok(());
+    engine.scan(&[prefix], &mut |key, value| {
+        result = visit(key, value);
+        result.is_ok()
+    })?;
+    result
 }

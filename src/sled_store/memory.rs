@@ -46,6 +46,11 @@ impl Memory {
         Memory::default()
     }
 
+    /// An engine from which a state machine can load `pairs`, such as those of a backup. They are not on its disk.
+    pub fn with_pairs(pairs: Pairs) -> Memory {
+        Memory { visible: pairs, ..Memory::default() }
+    }
+
     /// Starts with the content of `disk`. The previous engine on this disk fails at its next flush, because a
     /// process that was declared dead must write nothing.
     pub fn open(disk: &Disk) -> Memory {
@@ -63,14 +68,11 @@ impl Memory {
     /// `InvalidData` if the file is damaged.
     pub fn open_in(vfs: Arc<dyn Vfs>, dir: &Path) -> io::Result<Memory> {
         let path = dir.join("pairs");
+        let invalid = |error| {
+            io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()))
+        };
         let flushed: Pairs = match vfs.read(&path) {
-            Ok(bytes) => match bincode::decode_from_slice(&bytes, ENCODING) {
-                Ok((pairs, _)) => pairs,
-                Err(error) => {
-                    let text = format!("{}: {error}", path.display());
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-                }
-            },
+            Ok(bytes) => bincode::decode_from_slice(&bytes, ENCODING).map_err(invalid)?.0,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Pairs::default(),
             Err(error) => return Err(error),
         };

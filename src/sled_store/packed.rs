@@ -29,7 +29,7 @@ use super::blocks::{
 };
 use super::flat::{Item, Kind, Part};
 use super::pieces::MAX_SLOT_BYTES;
-use super::{Batch, DeferredPuts, Engine, FlatBatch};
+use super::{Batch, DeferredPuts, Engine, FlatBatch, try_scan};
 use holdfast_base::types::Revision;
 
 /// The prefix of record keys. A revision in the form of [`Revision::to_bytes`] follows.
@@ -85,7 +85,7 @@ impl Packed {
     fn read(&self, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
         let mut removed_by_block = BTreeMap::new();
         let mut marker = None;
-        self.scan_decoding(REMOVED_PREFIX, |key, bytes| {
+        try_scan::<io::Error>(self.engine.as_ref(), REMOVED_PREFIX, |key, bytes| {
             if key == MARKER_KEY {
                 marker = Some((first_revision(bytes)?, Vec::new()));
                 return Ok(());
@@ -96,7 +96,7 @@ impl Packed {
         })?;
         let mut directory = Directory::default();
         let mut keep_visiting = true;
-        self.scan_decoding(BLOCK_PREFIX, |key, bytes| {
+        try_scan::<io::Error>(self.engine.as_ref(), BLOCK_PREFIX, |key, bytes| {
             let first = first_revision(key)?;
             if let Some((boundary, hidden)) = &mut marker
                 && first > *boundary
@@ -136,19 +136,6 @@ impl Packed {
         let bytes = self.engine.get(&block_key(*first))?;
         let block = bytes.map(|bytes| Block::resume(*first, records, bytes));
         Ok(block.filter(|block| block.has_capacity(0)))
-    }
-
-    fn scan_decoding(
-        &self,
-        prefix: u8,
-        mut decode: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let mut result = Ok(());
-        self.engine.scan(&[prefix], &mut |key, bytes| {
-            result = decode(key, bytes);
-            result.is_ok()
-        })?;
-        result
     }
 
     fn ensure_loaded(&self) -> io::Result<()> {
@@ -462,10 +449,8 @@ fn classify_key(key: &[u8]) -> io::Result<KeyKind> {
     Err(io::Error::new(io::ErrorKind::InvalidInput, text))
 }
 
-fn record_key(revision: Revision) -> [u8; 13] {
-    let mut key = [RECORD_PREFIX; 13];
-    key[1..].copy_from_slice(&revision.to_bytes());
-    key
+pub fn record_key(revision: Revision) -> [u8; 13] {
+    blocks::key(RECORD_PREFIX, revision)
 }
 
 fn missing_block_error(first: Revision) -> io::Error {

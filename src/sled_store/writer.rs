@@ -14,7 +14,6 @@
 
 mod worker;
 
-use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -368,15 +367,6 @@ impl StateWriter {
 
     async fn await_response<T>(&self, response: oneshot::Receiver<T>) -> io::Result<T> {
         response.await.map_err(|_gone| self.shared.error())
-    }
-}
-
-impl fmt::Debug for StateWriter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateWriter")
-            .field("durable", &*self.shared.durable.borrow())
-            .field("fault", &*self.shared.fault.borrow())
-            .finish_non_exhaustive()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::lease::LeaseTerms;
@@ -96,7 +97,7 @@ impl CommandEntry {
 
 pub(super) fn decode_record(revision: Revision, bytes: &[u8]) -> Result<Record, Fault> {
     let decoded = stored::decode_record(revision, bytes);
-    decoded.map_err(|reason| corrupt(format!("{}.{}", revision.main, revision.sub), reason))
+    decoded.map_err(|reason| Fault::corrupt(format!("{}.{}", revision.main, revision.sub), reason))
 }
 
 pub(super) fn encode_lease(terms: &LeaseTerms) -> Vec<u8> {
@@ -114,7 +115,7 @@ pub(super) fn decode_lease(key: &[u8], bytes: &[u8]) -> Result<(LeaseId, LeaseTe
         _ => decode(bytes).map(|plain| (plain, String::new())),
     };
     let ((ttl_seconds, deadline, renewed_at_index), user): (_, String) =
-        decoded.map_err(|reason| corrupt(format!("lease {id}"), reason))?;
+        decoded.map_err(|reason| Fault::corrupt(format!("lease {id}"), reason))?;
     let user = (!user.is_empty()).then(|| user.into());
     Ok((id, LeaseTerms { ttl_seconds, deadline, renewed_at_index, user }))
 }
@@ -167,7 +168,7 @@ pub(super) fn decode_meta(bytes: &[u8]) -> Result<Meta, Fault> {
             .map(StoredMetaAndDigest::into_parts),
     };
     let (StoredMeta { revision, compacted, now }, digest) =
-        decoded.map_err(|reason| corrupt("meta".into(), reason))?;
+        decoded.map_err(|reason| Fault::corrupt("meta", reason))?;
     Ok(Meta { revision, compacted, now, digest, version })
 }
 
@@ -186,7 +187,7 @@ pub(super) fn encode_member(member: &PublishedMember) -> Vec<u8> {
 }
 
 pub(super) fn decode_member(bytes: &[u8]) -> Result<PublishedMember, Fault> {
-    decode(bytes).map_err(|reason| corrupt("published member".into(), reason))
+    decode_value("published member", bytes)
 }
 
 type SessionPlace = (PlaceInfo, Registration, Share);
@@ -212,7 +213,7 @@ pub(super) fn decode_place(bytes: &[u8]) -> Result<PlaceInfo, Fault> {
         Some(&FORMAT_WITH_SHARE) => decode_as(FORMAT_WITH_SHARE, bytes).and_then(with_share),
         _ => decode(bytes),
     };
-    decoded.map_err(|reason| corrupt("place in a queue".into(), reason))
+    decoded.map_err(|reason| Fault::corrupt("place in a queue", reason))
 }
 
 fn with_share((info, registration, share): SessionPlace) -> Result<PlaceInfo, String> {
@@ -232,7 +233,7 @@ pub(super) fn encode_cell(key: &[u8], info: &PlaceInfo) -> Vec<u8> {
 pub(super) fn decode_cell(bytes: &[u8]) -> Result<(&[u8], PlaceInfo), Fault> {
     let decoded = decode::<(&serde_bytes::Bytes, SessionPlace)>(bytes);
     let decoded = decoded.and_then(|(key, place)| Ok((&key[..], with_share(place)?)));
-    decoded.map_err(|reason| corrupt("place in a queue".into(), reason))
+    decoded.map_err(|reason| Fault::corrupt("place in a queue", reason))
 }
 
 pub(super) fn encode_session(row: &SessionRow) -> Vec<u8> {
@@ -257,7 +258,7 @@ pub(super) fn decode_session(bytes: &[u8]) -> Result<SessionRow, Fault> {
             .map(|(session, login)| SessionRow { session, login: Some(login) }),
         _ => decode(bytes).map(|session| SessionRow { session, login: None }),
     };
-    decoded.map_err(|reason| corrupt("session".into(), reason))
+    decoded.map_err(|reason| Fault::corrupt("session", reason))
 }
 
 pub(super) fn encode_claims(claims: &BTreeSet<Claim>) -> Vec<u8> {
@@ -265,7 +266,7 @@ pub(super) fn encode_claims(claims: &BTreeSet<Claim>) -> Vec<u8> {
 }
 
 pub(super) fn decode_claims(bytes: &[u8]) -> Result<BTreeSet<Claim>, Fault> {
-    decode(bytes).map_err(|reason| corrupt("claims on a queue key".into(), reason))
+    decode_value("claims on a queue key", bytes)
 }
 
 pub(super) fn encode_forced(forced: &ForcedRelease) -> Vec<u8> {
@@ -281,15 +282,16 @@ pub(super) fn decode_forced(bytes: &[u8]) -> Result<ForcedRelease, Fault> {
             .map(|(forced, releaser)| ForcedRelease { releaser: Some(releaser), ..forced }),
         _ => decode(bytes),
     };
-    decoded.map_err(|reason| corrupt("forced release".into(), reason))
+    decoded.map_err(|reason| Fault::corrupt("forced release", reason))
 }
 
-pub(super) fn corrupt(what: String, reason: impl ToString) -> Fault {
-    Fault::Corrupt { what, reason: reason.to_string() }
+/// Decodes a stored value in the first format of its type. `what` names it in the fault.
+pub(super) fn decode_value<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, Fault> {
+    decode(bytes).map_err(|reason| Fault::corrupt(what, reason))
 }
 
 pub(super) fn bad_key(kind: &str, key: &[u8]) -> Fault {
-    corrupt(format!("{kind} at {}", key.escape_ascii()), "the key has the wrong length")
+    Fault::corrupt(format!("{kind} at {}", key.escape_ascii()), "the key has the wrong length")
 }
 
 #[cfg(test)]

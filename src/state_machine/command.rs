@@ -278,11 +278,6 @@ pub struct WriteFrom {
 
 impl WriteFrom {
     pub const SINCE: u32 = 1;
-
-    /// Whether it is equivalent to a plain [`Command::Put`].
-    pub fn is_put(&self) -> bool {
-        self.write.fences.is_empty() && matches!(self.write.write, KvWrite::Put(_))
-    }
 }
 
 /// Holds while `token` is the create revision of the key that holds lock `name`.

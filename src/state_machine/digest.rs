@@ -213,7 +213,7 @@ fn add_rejection(hasher: &mut Hasher, rejection: &Rejection) {
         Rejection::NoSpace => (8, 0),
         Rejection::Corrupt => (9, 0),
         Rejection::TooManyAlarms(max) => (10, *max as i64),
-        Rejection::Auth(refusal) => (11, refusal.number()),
+        Rejection::Auth(refusal) => (11, *refusal as i64),
         Rejection::TooManyHolds(max) => (12, *max as i64),
         Rejection::Session(refusal) => (13, *refusal as i64),
         Rejection::NotOnlyData => (14, 0),

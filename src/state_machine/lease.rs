@@ -173,13 +173,7 @@ impl LeaseTable {
 
     /// Attaches `key`. Returns false if the lease does not exist.
     pub(super) fn attach(&mut self, id: LeaseId, key: Bytes) -> bool {
-        match self.leases.get_mut(&id) {
-            Some(lease) => {
-                lease.keys.insert(key);
-                true
-            }
-            None => false,
-        }
+        self.leases.get_mut(&id).map(|lease| lease.keys.insert(key)).is_some()
     }
 
     /// Detaches `key`. Does nothing if the lease does not exist.

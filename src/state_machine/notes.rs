@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::apply::Edit;
-use super::{Fault, Machine, Pair, Reply, codec, schema};
+use super::{Machine, Pair, Reply, schema};
 use holdfast_base::encoding;
 use holdfast_base::types::Timestamp;
 
@@ -43,10 +43,6 @@ pub(super) struct Notes {
 }
 
 impl Notes {
-    pub fn decode(value: &[u8]) -> Result<Notes, Fault> {
-        encoding::decode(value).map_err(|reason| codec::corrupt("the notes".to_owned(), reason))
-    }
-
     /// `None` before the first note, as in earlier cluster versions.
     pub fn pair(&self) -> Option<Pair> {
         (*self != Notes::default()).then(|| (schema::NOTES_KEY.into(), encoding::encode(self, 64)))

@@ -189,3 +189,9 @@ pub enum Fault {
     #[error("storage: {0}")]
     Storage(#[from] std::io::Error),
 }
+
+impl Fault {
+    pub fn corrupt(what: impl ToString, reason: impl ToString) -> Fault {
+        Fault::Corrupt { what: what.to_string(), reason: reason.to_string() }
+    }
+}

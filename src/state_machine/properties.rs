@@ -73,13 +73,10 @@ impl Command {
             },
             Command::WriteFrom(from) => {
                 let operation = match &from.write.write {
-                    KvWrite::Put(_) if from.is_put() => Operation::Put,
-                    KvWrite::DeleteRange(_) | KvWrite::DeleteData(_)
-                        if from.write.fences.is_empty() =>
-                    {
-                        Operation::DeleteRange
-                    }
-                    _ => Operation::Txn,
+                    _ if !from.write.fences.is_empty() => Operation::Txn,
+                    KvWrite::Put(_) => Operation::Put,
+                    KvWrite::DeleteRange(_) | KvWrite::DeleteData(_) => Operation::DeleteRange,
+                    KvWrite::Txn(_) => Operation::Txn,
                 };
                 Properties {
                     since: WriteFrom::SINCE.max(from.write.write.since()),

@@ -23,7 +23,7 @@ use super::{
     ClusterVersion, Command, Fault, Machine, OWNERS_SINCE, Pair, SessionAction, codec, schema,
 };
 use holdfast_base::encoding;
-use holdfast_mvcc::{RECORD_OVERHEAD_BYTES, Record};
+use holdfast_mvcc::{Record, record_bytes};
 use holdfast_sled_store::Batch;
 
 /// Enough for thousands of locks, while five parts fit into the memory that every member keeps spare.
@@ -143,7 +143,7 @@ impl Reserve {
 
     /// Adds a stored charge.
     pub fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let corrupt = |reason: String| codec::corrupt("the reserve for locks".to_owned(), reason);
+        let corrupt = |reason: String| Fault::corrupt("the reserve for locks", reason);
         let user = str::from_utf8(&key[1..]).map_err(|_| codec::bad_key("reserve", key))?;
         let charge: Charge = encoding::decode(value).map_err(corrupt)?;
         // The sums must not overflow.
@@ -157,10 +157,6 @@ impl Reserve {
     pub fn pairs(&self) -> impl Iterator<Item = Pair> {
         self.by_user.iter().map(|(user, charge)| (schema::reserve_key(user), charge.encode()))
     }
-}
-
-fn record_bytes(record: &Record) -> u64 {
-    (record.key().len() + record.value().len()) as u64 + RECORD_OVERHEAD_BYTES
 }
 
 impl Command {

@@ -31,8 +31,6 @@ pub struct Image {
     tables: Arc<Tables>,
     stored: Arc<OnceLock<Pairs>>,
     is_backup: bool,
-    /// Only for [`Image::tables`].
-    encoded: Arc<OnceLock<Vec<Pair>>>,
     /// How many pairs of `tables` were yielded.
     tables_done: usize,
     next: Option<Revision>,
@@ -49,7 +47,6 @@ impl Image {
             tables: Arc::new(tables),
             stored: Arc::default(),
             is_backup: false,
-            encoded: Arc::default(),
             tables_done: 0,
             next: Some(Revision::default()),
             last: Revision::last_of(history.published()),
@@ -66,7 +63,7 @@ impl Image {
     pub fn convert_for_backup(&mut self) {
         if !std::mem::replace(&mut self.is_backup, true) {
             self.tables = Arc::new(self.tables.for_backup());
-            (self.stored, self.encoded) = Default::default();
+            self.stored = Arc::default();
         }
     }
 
@@ -88,11 +85,6 @@ impl Image {
     /// All pairs except the records: the meta record, then the leases, then the others.
     pub fn table_pairs(&self) -> &Pairs {
         self.stored.get_or_init(|| self.tables.stored())
-    }
-
-    /// All pairs except the records, encoded at once. A running member may lack the memory for that.
-    pub fn tables(&self) -> &[Pair] {
-        self.encoded.get_or_init(|| self.table_pairs().after(0).collect())
     }
 
     /// The next records, in the order of their revisions; empty after the last. They are not yielded again.
@@ -129,8 +121,8 @@ pub fn without_history(mut image: Image) -> Image {
     let is_unused = image.stored.get().is_none() && !image.is_backup;
     assert!(is_unused && image.next == Some(Revision::default()), "the image is new");
     Arc::make_mut(&mut image.tables).meta.compacted = image.last.main;
-    // A clone must not fill these from the other tables.
-    Image { has_history: false, stored: Arc::default(), encoded: Arc::default(), ..image }
+    // A clone must not fill it from the other tables.
+    Image { has_history: false, stored: Arc::default(), ..image }
 }
 
 impl Iterator for Image {
@@ -233,7 +225,7 @@ impl RestoreRebase {
             }
             Some(Subject::Raft) | None => {
                 let what = format!("pair at {}", key.escape_ascii());
-                Err(codec::corrupt(what, "this release does not know its kind"))
+                Err(Fault::corrupt(what, "this release does not know its kind"))
             }
         }
     }
@@ -243,7 +235,7 @@ impl RestoreRebase {
         let revision = meta.revision.checked_add(self.bump_revision);
         let revision = revision.filter(|revision| *revision <= i64::MAX / 2).ok_or_else(|| {
             let reason = format!("adding {} would exceed the maximum revision", self.bump_revision);
-            codec::corrupt(format!("revision {}", meta.revision), reason)
+            Fault::corrupt(format!("revision {}", meta.revision), reason)
         })?;
         let compacted = if self.mark_compacted { revision } else { meta.compacted };
         Ok(Meta { revision, compacted, ..meta })

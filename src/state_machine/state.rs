@@ -12,14 +12,14 @@ use super::notes::Notes;
 use super::reserve::Reserve;
 use super::schema::Subject;
 use super::tables::Layout;
-use super::{Auth, ClusterVersion, Digest, Fault, Image, LeaseTable, auth, codec, schema};
+use super::{Auth, ClusterVersion, Digest, Fault, Image, LeaseTable, codec, schema};
 #[cfg(test)]
 use holdfast_base::types::Revision;
 use holdfast_base::types::{MemberId, Timestamp};
 use holdfast_mvcc::{
     CurrentKeys, Hasher, History, NEVER_COMPACTED, Record, Scrubber, Space, Store, Turnover, stored,
 };
-use holdfast_sled_store::{Batch, Engine};
+use holdfast_sled_store::{Batch, Engine, try_scan};
 
 /// The position of an entry in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -100,77 +100,81 @@ impl Machine {
     fn load_unverified(engine: &dyn Engine) -> Result<Machine, Fault> {
         let Some(meta) = engine.get(&schema::META_KEY)? else {
             check_no_unknown_tables(engine)?;
-            return Machine::load_fresh(engine);
+            let is_table = |subject: Option<Subject>| subject.is_some_and(|it| it != Subject::Raft);
+            check_no_pairs(engine, is_table, "the store has no revision")?;
+            return Ok(Machine::new());
         };
         // Decode this first: if a later release wrote the state, this error names the release to start.
         let meta = codec::decode_meta(&meta)?;
         check_no_unknown_tables(engine)?;
         let mut machine = Machine::empty(meta, Some(meta));
         machine.places.has_registrations = Places::uses_registrations(meta.version);
-        scan(engine, schema::LEASE_PREFIX, |key, value| {
+        try_scan::<Fault>(engine, schema::LEASE_PREFIX, |key, value| {
             let (id, lease) = codec::decode_lease(key, value)?;
             machine.leases.insert(id, lease);
             Ok(())
         })?;
-        scan(engine, schema::MEMBER_PREFIX, |key, value| {
+        try_scan::<Fault>(engine, schema::MEMBER_PREFIX, |key, value| {
             let id = schema::member_id(key).ok_or_else(|| codec::bad_key("member", key))?;
             let member = codec::decode_member(value)?;
             machine.members.insert(id, member);
             Ok(())
         })?;
-        scan(engine, schema::RETIRED_PREFIX, |key, _| {
+        try_scan::<Fault>(engine, schema::RETIRED_PREFIX, |key, _| {
             let id = schema::retired_id(key).ok_or_else(|| codec::bad_key("retired", key))?;
             machine.retired.insert(id);
             Ok(())
         })?;
-        scan(engine, schema::SESSION_PREFIX, |key, value| {
+        try_scan::<Fault>(engine, schema::SESSION_PREFIX, |key, value| {
             let lease = schema::session_lease(key).ok_or_else(|| codec::bad_key("session", key))?;
             if !machine.leases.contains(lease) {
-                return Err(codec::corrupt(format!("session {lease}"), "its lease is missing"));
+                return Err(Fault::corrupt(format!("session {lease}"), "its lease is missing"));
             }
             machine.sessions.by_lease.insert(lease, codec::decode_session(value)?);
             Ok(())
         })?;
-        scan(engine, schema::CLAIMS_PREFIX, |key, value| {
+        try_scan::<Fault>(engine, schema::CLAIMS_PREFIX, |key, value| {
             let claims = codec::decode_claims(value)?;
             machine.places.claims.insert(Bytes::copy_from_slice(&key[1..]), claims);
             Ok(())
         })?;
-        scan(engine, schema::FORCED_PREFIX, |key, value| {
+        try_scan::<Fault>(engine, schema::FORCED_PREFIX, |key, value| {
             let number =
                 schema::forced_number(key).ok_or_else(|| codec::bad_key("forced release", key))?;
             machine.places.forced.push_back((number, codec::decode_forced(value)?));
             Ok(())
         })?;
         let mut past = Vec::new();
-        scan(engine, schema::PAST_PREFIX, |key, value| {
+        try_scan::<Fault>(engine, schema::PAST_PREFIX, |key, value| {
             past.push((key.to_vec(), value.to_vec()));
             Ok(())
         })?;
         machine.places.history = LockHistory::load(&past)?;
-        scan(engine, schema::ALARM_PREFIX, |key, value| {
+        try_scan::<Fault>(engine, schema::ALARM_PREFIX, |key, value| {
             let alarm = schema::alarm(key).ok_or_else(|| codec::bad_key("alarm", key))?;
             machine.alarms.load(alarm, value);
             Ok(())
         })?;
-        scan(engine, schema::RESERVE_PREFIX, |key, value| machine.reserve.load(key, value))?;
+        try_scan::<Fault>(engine, schema::RESERVE_PREFIX, |key, value| {
+            machine.reserve.load(key, value)
+        })?;
         if let Some(notes) = engine.get(&schema::NOTES_KEY)? {
-            machine.notes = Notes::decode(&notes)?;
+            machine.notes = codec::decode_value("the notes", &notes)?;
         }
-        let mut tables = auth::AuthLoader::default();
+        let mut tables = Auth::default();
         if let Some(auth_meta) = engine.get(&schema::AUTH_KEY)? {
             tables.load_meta(&auth_meta)?;
         }
-        scan(engine, schema::USER_PREFIX, |key, value| tables.load_user(key, value))?;
-        scan(engine, schema::ROLE_PREFIX, |key, value| tables.load_role(key, value))?;
-        machine.auth = Arc::new(tables.finish());
+        try_scan::<Fault>(engine, schema::USER_PREFIX, |key, value| tables.load_user(key, value))?;
+        try_scan::<Fault>(engine, schema::ROLE_PREFIX, |key, value| tables.load_role(key, value))?;
+        machine.auth = Arc::new(tables);
         let mut loader = machine.history.loader(&mut machine.space);
-        scan(engine, schema::RECORD_PREFIX, |key, value| {
+        try_scan::<Fault>(engine, schema::RECORD_PREFIX, |key, value| {
             let revision =
                 stored::record_revision(key).ok_or_else(|| codec::bad_key("record", key))?;
             if revision.main > meta.revision {
                 let reason = format!("the store is at revision {}", meta.revision);
-                return Err(codec::corrupt(format!("{}.{}", revision.main, revision.sub), reason));
+                return Err(Fault::corrupt(format!("{}.{}", revision.main, revision.sub), reason));
             }
             loader.insert(codec::decode_record(revision, value)?);
             Ok(())
@@ -180,28 +184,16 @@ impl Machine {
         let is_leased_or_queued = |it: &Record| !it.lease().is_none() || places.is_place(it.key());
         let (keys, mut pairs) = loader.finish(is_leased_or_queued);
         machine.keys = keys;
-        scan(engine, schema::PLACE_PREFIX, |key, value| {
+        try_scan::<Fault>(engine, schema::PLACE_PREFIX, |key, value| {
             machine.load_place(&key[1..], codec::decode_place(value)?, None, &mut pairs)
         })?;
-        scan(engine, schema::CELL_PREFIX, |key, value| {
+        try_scan::<Fault>(engine, schema::CELL_PREFIX, |key, value| {
             let cell = schema::cell(key).ok_or_else(|| codec::bad_key("cell", key))?;
             let (key, info) = codec::decode_cell(value)?;
             machine.load_place(key, info, Some(cell), &mut pairs)
         })?;
         machine.derive_tables(&pairs)?;
         Ok(machine)
-    }
-
-    fn load_fresh(engine: &dyn Engine) -> Result<Machine, Fault> {
-        let is_table =
-            |prefix: &u8| schema::subject(&[*prefix]).is_some_and(|it| it != Subject::Raft);
-        for prefix in (0..=u8::MAX).filter(is_table) {
-            scan(engine, prefix, |key, _| {
-                let what = format!("pair at {}", key.escape_ascii());
-                Err(codec::corrupt(what, "the store has no revision"))
-            })?;
-        }
-        Ok(Machine::new())
     }
 
     fn empty(meta: Meta, stored_meta: Option<Meta>) -> Machine {
@@ -224,7 +216,7 @@ impl Machine {
             now: meta.now,
             digest: meta.digest,
             version: meta.version,
-            scrubber: Scrubber::new(),
+            scrubber: Scrubber::default(),
             stored_meta,
         }
     }
@@ -244,7 +236,7 @@ impl Machine {
         self.places.load(shared.to_bytes(), info, cell);
         if self.places.by_key.len() == count {
             let what = format!("place {}", key.escape_ascii());
-            return Err(codec::corrupt(what, "it is stored twice"));
+            return Err(Fault::corrupt(what, "it is stored twice"));
         }
         Ok(())
     }
@@ -257,7 +249,7 @@ impl Machine {
             let shared = self.keys.shared(key).expect("the pair is current");
             if !self.leases.attach(lease, self.places.key(&shared)) {
                 let what = format!("key {}", key.escape_ascii());
-                return Err(codec::corrupt(what, format!("its lease {lease} is missing")));
+                return Err(Fault::corrupt(what, format!("its lease {lease} is missing")));
             }
         }
         self.derive_queues(pairs);
@@ -341,7 +333,7 @@ impl Machine {
     /// The whole state as pairs for another engine. While the image exists, no records are removed
     /// physically.
     pub fn image(&self) -> Image {
-        Image::new(&self.history, self.tables())
+        Image::new(&self.history, self.tables(Layout::Portable))
     }
 
     /// Removes garbage that compactions have left, by a scan of about `budget` records. The engine's keys
@@ -379,7 +371,7 @@ impl Machine {
     /// independent of restarts and of garbage that is not removed yet. It does not include the digest,
     /// which also changes with entries that do not change the state.
     pub fn hash(&self) -> u64 {
-        let mut hasher = Hasher::new();
+        let mut hasher = Hasher::default();
         let meta = self.meta();
         hasher.number(meta.revision as u64);
         hasher.number(meta.compacted as u64);
@@ -484,30 +476,24 @@ impl Default for Machine {
 }
 
 fn missing_key(place: &[u8]) -> Fault {
-    codec::corrupt(format!("place {}", place.escape_ascii()), "the key is missing")
+    Fault::corrupt(format!("place {}", place.escape_ascii()), "the key is missing")
 }
 
 /// Refuses a state with pairs of unknown kinds. Ignoring them would silently drop part of the stored state.
 fn check_no_unknown_tables(engine: &dyn Engine) -> Result<(), Fault> {
-    for kind in (0..=u8::MAX).filter(|kind| schema::subject(&[*kind]).is_none()) {
-        scan(engine, kind, |key, _| {
-            let what = format!("pair at {}", key.escape_ascii());
-            Err(codec::corrupt(what, "a later release of Holdfast has written it: start that one"))
+    let reason = "a later release of Holdfast has written it: start that one";
+    check_no_pairs(engine, |subject| subject.is_none(), reason)
+}
+
+fn check_no_pairs(
+    engine: &dyn Engine,
+    is_refused: fn(Option<Subject>) -> bool,
+    reason: &str,
+) -> Result<(), Fault> {
+    for kind in (0..=u8::MAX).filter(|kind| is_refused(schema::subject(&[*kind]))) {
+        try_scan::<Fault>(engine, kind, |key, _| {
+            Err(Fault::corrupt(format!("pair at {}", key.escape_ascii()), reason))
         })?;
     }
     Ok(())
-}
-
-/// Calls `visit` with each pair of a prefix, until it returns an error.
-fn scan(
-    engine: &dyn Engine,
-    prefix: u8,
-    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Fault>,
-) -> Result<(), Fault> {
-    let mut result = Ok(());
-    engine.scan(&[prefix], &mut |key, value| {
-        result = visit(key, value);
-        result.is_ok()
-    })?;
-    result
 }

@@ -51,17 +51,7 @@ pub struct StateMeta {
 impl StatePart {
     /// The pair that makes `key` an exclusive place in an imported state, whatever its form.
     pub fn imported_place(key: &[u8]) -> Pair {
-        let info = PlaceInfo {
-            owner: String::new(),
-            client: String::new(),
-            session: false,
-            joined_at: Timestamp(0),
-            granted_at: None,
-            release_request: None,
-            registration: None,
-            share: None,
-        };
-        (schema::place_key(key), codec::encode_place(&info))
+        (schema::place_key(key), codec::encode_place(&PlaceInfo::default()))
     }
 
     /// Checks a pair about a place in an image. Returns the key of the place, and its lease if the pair registers it.
@@ -90,7 +80,7 @@ impl StatePart {
             return Ok(StatePart::Meta(StateMeta { revision, compacted, now, version }));
         }
         if *key == schema::AUTH_KEY {
-            let StoredAuth { enabled, revision } = decode("auth numbers", value)?;
+            let StoredAuth { enabled, revision } = codec::decode_value("auth numbers", value)?;
             return Ok(StatePart::AuthMeta { enabled, revision });
         }
         let name = || schema::name(key).ok_or_else(|| codec::bad_key("name", key));
@@ -106,7 +96,7 @@ impl StatePart {
                 StatePart::User { name: name()?, password_hash, roles }
             }
             Some(&schema::ROLE_PREFIX) => {
-                StatePart::Role { name: name()?, permissions: decode("role", value)? }
+                StatePart::Role { name: name()?, permissions: codec::decode_value("role", value)? }
             }
             Some(&schema::RECORD_PREFIX) => {
                 let revision = stored::record_revision(key);
@@ -146,8 +136,4 @@ impl StatePart {
             StatePart::Internal => return None,
         })
     }
-}
-
-fn decode<T: serde::de::DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, Fault> {
-    encoding::decode(bytes).map_err(|reason| codec::corrupt(what.to_owned(), reason))
 }

@@ -47,14 +47,10 @@ impl Machine {
         if mutant::is("rewrite-with-other-keys") {
             return self.image();
         }
-        Image::new(&self.history, self.tables_in(Layout::Own))
+        Image::new(&self.history, self.tables(Layout::Own))
     }
 
-    pub(super) fn tables(&self) -> Tables {
-        self.tables_in(Layout::Portable)
-    }
-
-    fn tables_in(&self, layout: Layout) -> Tables {
+    pub(super) fn tables(&self, layout: Layout) -> Tables {
         let members = self.members.iter();
         let members = members
             .map(|(id, member)| (schema::member_key(*id).into(), codec::encode_member(member)));

@@ -285,7 +285,7 @@ fn a_session_and_its_place() {
         engine.apply(batch).expect("stored");
     }
     let mut written = Lines::new();
-    for (key, value) in machine.image().tables().iter().filter(|(key, _)| key[0] == b'h') {
+    for (key, value) in machine.image().table_pairs().after(0).filter(|(key, _)| key[0] == b'h') {
         written.extend([("h-key".to_owned(), key.clone()), ("h-value".to_owned(), value.clone())]);
     }
     for table in ["h", "s", "i"] {

@@ -19,6 +19,7 @@
 mod reader;
 mod writer;
 
+pub(crate) use reader::u32_at;
 pub use reader::{Bolt, BoltError};
 pub use writer::{Plan, Writer};
 

@@ -312,7 +312,7 @@ fn element_count(page: &[u8]) -> usize {
     usize::from(u16::from_le_bytes([page[10], page[11]]))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
+pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 

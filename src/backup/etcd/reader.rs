@@ -52,13 +52,10 @@ pub struct EtcdFile<R> {
     /// Whether Holdfast has written it, and etcd has not changed it since.
     is_from_holdfast: bool,
     is_member_db: bool,
-    /// All pairs except the records, if etcd has written the file.
-    tables: Vec<Pair>,
+    /// Empty unless etcd has written the file.
+    imported: ImportedTables,
     /// The pairs of [`Layer::Newer`].
     newer: BTreeMap<Vec<u8>, Vec<u8>>,
-    leases: BTreeSet<LeaseId>,
-    /// Keys that refer to a lease that does not exist. They are read as keys without a lease.
-    orphans: BTreeSet<Bytes>,
 }
 
 impl<R: Read + Seek> EtcdFile<R> {
@@ -71,26 +68,15 @@ impl<R: Read + Seek> EtcdFile<R> {
         let mut bolt = Bolt::open(&mut file, bytes)?;
         let is_from_holdfast = is_from_holdfast(&bolt);
         let is_member_db = !is_from_holdfast && bolt.is_whole_database();
-        let (mut found, mut newer) = (ImportedTables::default(), BTreeMap::new());
+        let (mut imported, mut newer) = (ImportedTables::default(), BTreeMap::new());
         let header = match is_from_holdfast {
             true => read_holdfast_buckets(&mut bolt, |layer, key, value| {
                 newer.extend((layer == Layer::Newer).then(|| (key.to_vec(), value.to_vec())));
                 Ok::<(), EtcdError>(())
             })?,
-            false => found.read(&mut bolt)?,
+            false => imported.read(&mut bolt)?,
         };
-        let ImportedTables { tables, leases, orphans } = found;
-        Ok(EtcdFile {
-            file,
-            bytes,
-            header,
-            is_from_holdfast,
-            is_member_db,
-            tables,
-            newer,
-            leases,
-            orphans,
-        })
+        Ok(EtcdFile { file, bytes, header, is_from_holdfast, is_member_db, imported, newer })
     }
 
     pub fn header(&self) -> &Header {
@@ -108,7 +94,7 @@ impl<R: Read + Seek> EtcdFile<R> {
 
     /// How many keys named a lease that does not exist.
     pub fn orphans(&self) -> usize {
-        self.orphans.len()
+        self.imported.orphans.len()
     }
 
     /// Calls `visit` with each pair of the state until it fails: first the tables, then the records in the order of
@@ -117,62 +103,30 @@ impl<R: Read + Seek> EtcdFile<R> {
     /// # Errors
     ///
     /// If `visit` fails or the file is damaged.
-    pub fn read<E: From<EtcdError>>(
+    pub fn read<E: From<EtcdError> + From<BoltError>>(
         &mut self,
         mut visit: impl FnMut(Pair) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.tables.iter().cloned().try_for_each(&mut visit)?;
-        let mut bolt = Bolt::open(&mut self.file, self.bytes).map_err(EtcdError::from)?;
+        let ImportedTables { tables, leases, orphans } = &self.imported;
+        tables.iter().cloned().try_for_each(&mut visit)?;
+        let mut bolt = Bolt::open(&mut self.file, self.bytes)?;
         if self.is_from_holdfast {
-            let read = read_holdfast_buckets(&mut bolt, |layer, key, value| {
+            read_holdfast_buckets(&mut bolt, |layer, key, value| {
                 let value = self.newer.get(key).map_or(value, Vec::as_slice);
                 match layer {
-                    Layer::Base => visit((key.to_vec(), value.to_vec())).map_err(EarlyExit::Visit),
+                    Layer::Base => visit((key.to_vec(), value.to_vec())),
                     Layer::Newer => Ok(()),
                 }
-            });
-            read.map_err(EarlyExit::into_error)?;
+            })?;
         }
         read_records(&mut bolt, |_, record| {
             let Some(mut record) = record else { return Ok(()) };
             let lease = record.lease();
-            if !self.orphans.is_empty()
-                && !self.leases.contains(&lease)
-                && self.orphans.contains(record.key())
-            {
+            if !orphans.is_empty() && !leases.contains(&lease) && orphans.contains(record.key()) {
                 record = Record::new(RecordParts { lease: LeaseId::NONE, ..record.parts() });
             }
             visit(StatePart::Record(record).encode().expect("records are stored"))
-                .map_err(EarlyExit::Visit)
         })
-        .map_err(EarlyExit::into_error)
-    }
-}
-
-/// Why reading has ended early.
-enum EarlyExit<E> {
-    Visit(E),
-    Read(EtcdError),
-}
-
-impl<E: From<EtcdError>> EarlyExit<E> {
-    fn into_error(self) -> E {
-        match self {
-            EarlyExit::Visit(error) => error,
-            EarlyExit::Read(error) => error.into(),
-        }
-    }
-}
-
-impl<E> From<BoltError> for EarlyExit<E> {
-    fn from(error: BoltError) -> EarlyExit<E> {
-        EarlyExit::Read(error.into())
-    }
-}
-
-impl<E> From<EtcdError> for EarlyExit<E> {
-    fn from(error: EtcdError) -> EarlyExit<E> {
-        EarlyExit::Read(error)
     }
 }
 
@@ -291,8 +245,10 @@ pub(crate) fn read_changes<R: Read + Seek, E: From<EtcdError> + From<BoltError>>
 /// The tables collected from a file that etcd wrote.
 #[derive(Default)]
 struct ImportedTables {
+    /// All pairs except the records.
     tables: Vec<Pair>,
     leases: BTreeSet<LeaseId>,
+    /// Keys that refer to a lease that does not exist. They are read as keys without a lease.
     orphans: BTreeSet<Bytes>,
 }
 

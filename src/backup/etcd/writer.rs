@@ -92,17 +92,10 @@ impl Encoder {
 
     fn new(writer: Writer, mut image: Image, header: Header) -> Result<Encoder, Fault> {
         image.convert_for_backup();
-        let mut numbers = None;
-        for pair in image.table_pairs().after(0).take(1) {
-            if let StatePart::Meta(found) = StatePart::decode(&pair)? {
-                numbers = Some(found);
-            }
-        }
-        let missing = || Fault::Corrupt {
-            what: "the image".to_owned(),
-            reason: "it does not begin with its metadata record".to_owned(),
+        let first = image.table_pairs().after(0).next().map(|pair| StatePart::decode(&pair));
+        let Some(StatePart::Meta(numbers)) = first.transpose()? else {
+            return Err(Fault::corrupt("the image", "it does not begin with its metadata record"));
         };
-        let numbers = numbers.ok_or_else(missing)?;
         let next = Step::Internal { pair: 0, entries: 0 };
         Ok(Encoder {
             writer,
@@ -198,8 +191,7 @@ impl Encoder {
                 // default), etcd would renew the lease for only that time on every keep-alive, but report the full
                 // TTL to the client.
                 let lease = StoredLease { id: id.0, ttl_seconds, remaining_seconds: 0 };
-                let value = lease.encode_to_vec();
-                self.writer.put(&id.0.to_be_bytes(), value.len(), |out| out.extend(&value));
+                self.put(&id.0.to_be_bytes(), &lease.encode_to_vec());
             }
         }
         Ok(Step::Leases { pair: end, negative })

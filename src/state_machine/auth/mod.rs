@@ -59,7 +59,7 @@ pub enum Principal {
     },
 }
 
-/// Why a command is refused because of users, roles or permissions.
+/// Why a command is refused because of users, roles or permissions. The order is part of the digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AuthRejection {
     #[error("there is no user root")]
@@ -109,13 +109,6 @@ pub enum AuthRejection {
     RotationUnderWay,
     #[error("the user has no password that could be kept")]
     NoPassword,
-}
-
-impl AuthRejection {
-    /// A number for the digest. Do not reorder the variants, which would change it.
-    pub(super) fn number(self) -> i64 {
-        self as i64
-    }
 }
 
 /// What a permission allows. The order is part of the stored format.
@@ -292,40 +285,27 @@ fn encode_role(role: &Role) -> Vec<u8> {
 }
 
 /// Loads the tables from an engine, pair by pair.
-#[derive(Default)]
-pub(super) struct AuthLoader {
-    auth: Auth,
-}
-
-impl AuthLoader {
-    pub fn load_meta(&mut self, value: &[u8]) -> Result<(), Fault> {
-        let stored: StoredAuth = decode("auth numbers", value)?;
-        (self.auth.enabled, self.auth.revision) = (stored.enabled, stored.revision);
+impl Auth {
+    pub(super) fn load_meta(&mut self, value: &[u8]) -> Result<(), Fault> {
+        let stored: StoredAuth = codec::decode_value("auth numbers", value)?;
+        (self.enabled, self.revision) = (stored.enabled, stored.revision);
         Ok(())
     }
 
-    pub fn load_user(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn load_user(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let name = schema::name(key).ok_or_else(|| codec::bad_key("user", key))?;
         let user = User::decode(value)?;
-        self.auth.set_user(&name, Some(user));
+        self.set_user(&name, Some(user));
         Ok(())
     }
 
-    pub fn load_role(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn load_role(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let name = schema::name(key).ok_or_else(|| codec::bad_key("role", key))?;
-        let permissions: Vec<Permission> = decode("role", value)?;
+        let permissions: Vec<Permission> = codec::decode_value("role", value)?;
         if !permissions.is_sorted_by(|a, b| compare_ranges(&a.range, &b.range).is_lt()) {
-            return Err(codec::corrupt("role".into(), "its permissions are out of order"));
+            return Err(Fault::corrupt("role", "its permissions are out of order"));
         }
-        self.auth.set_role(&name, Some(Role::new(permissions)));
+        self.set_role(&name, Some(Role::new(permissions)));
         Ok(())
     }
-
-    pub fn finish(self) -> Auth {
-        self.auth
-    }
-}
-
-fn decode<T: serde::de::DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, Fault> {
-    encoding::decode(bytes).map_err(|reason| codec::corrupt(what.to_owned(), reason))
 }

@@ -61,11 +61,6 @@ impl<'a> Access<'a> {
         self.checker().range(right, range)
     }
 
-    /// How many keys of a set a check of this right looks at, at most.
-    pub fn span_count(&self, right: Right) -> usize {
-        self.0.map_or(0, |rights| rights.spans(right).map(Spans::len).sum())
-    }
-
     /// The keys with this right, as ascending spans with their first key and the key after them, if they end.
     pub fn spans(&self, right: Right) -> Vec<(Bytes, Option<Bytes>)> {
         let Some(rights) = self.0 else { return vec![(Bytes::from_static(b"\0"), None)] };
@@ -218,7 +213,8 @@ impl Auth {
 
     /// How many keys of a lease a check looks at for `principal`, at most.
     pub(crate) fn write_spans(&self, principal: &Principal) -> usize {
-        self.checked_access(principal).span_count(Right::Write)
+        let rights = self.checked_access(principal).0;
+        rights.map_or(0, |rights| rights.spans(Right::Write).map(Spans::len).sum())
     }
 
     /// Refuses callers that may not administer the cluster.

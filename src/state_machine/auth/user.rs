@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::PasswordHash;
-use crate::{Fault, codec};
+use crate::Fault;
 use holdfast_base::encoding;
 
 /// The first cluster version in which a user can have an [`OldPassword`] or the right to make backups.
@@ -67,7 +67,7 @@ impl User {
             false => encoding::decode(value).map(|plain| (plain, None, false)),
         };
         let ((password_hash, roles), old_password, may_back_up) =
-            decoded.map_err(|reason| codec::corrupt("user".to_owned(), reason))?;
+            decoded.map_err(|reason| Fault::corrupt("user", reason))?;
         Ok(User { password_hash, roles, old_password, may_back_up })
     }
 }

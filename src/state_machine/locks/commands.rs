@@ -157,9 +157,7 @@ impl Edit<'_> {
             session,
             joined_at: self.now,
             granted_at: queued.first.then_some(self.now),
-            release_request: None,
-            registration: None,
-            share: None,
+            ..PlaceInfo::default()
         };
         self.places.insert(queued.key.clone(), info, self.writer.batch());
     }

@@ -101,7 +101,7 @@ impl Chunk {
 impl LockHistory {
     /// Loads the stored pairs.
     pub(crate) fn load(pairs: &[Pair]) -> Result<LockHistory, Fault> {
-        let corrupt = |reason: String| codec::corrupt("the history of locks".to_owned(), reason);
+        let corrupt = |reason: String| Fault::corrupt("the history of locks", reason);
         let mut chunks = BTreeMap::new();
         for (key, value) in pairs {
             let key = schema::past_number(key).ok_or_else(|| codec::bad_key("past places", key))?;

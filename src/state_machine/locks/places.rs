@@ -26,7 +26,7 @@ const FORCED_NAMES_SINCE: u32 = 6;
 ///
 /// `owner` is empty for clients of etcd's services and recipes, which cannot send one.
 /// In cluster version 0, the keys of recipes have no [`PlaceInfo`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaceInfo {
     /// The name that the client gave; empty if it gave none.
     pub owner: String,

@@ -146,8 +146,9 @@ impl Machine {
         };
         let mut names = Vec::new();
         let mut last = None;
-        let queues = self.queues.names_from(start).take_while(|name| name.starts_with(prefix));
-        for (checked, name) in queues.enumerate() {
+        let queues =
+            self.queues.starting_at(start).take_while(|(name, _)| name.starts_with(prefix));
+        for (checked, (name, _)) in queues.enumerate() {
             if checked == max_checked || names.len() == limit {
                 return (names, last.map(Bytes::copy_from_slice));
             }

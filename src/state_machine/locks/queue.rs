@@ -115,11 +115,6 @@ impl Queues {
         self.by_name.get(name).map_or(0, |queue| queue.rank((create_revision, &[])))
     }
 
-    /// The names of all queues from `start` on, in order.
-    pub fn names_from(&self, start: Bound<&[u8]>) -> impl Iterator<Item = &[u8]> {
-        self.starting_at(start).map(|(name, _)| name)
-    }
-
     /// All queues from `start` on, in the order of their names.
     pub(super) fn starting_at<'q>(
         &'q self,

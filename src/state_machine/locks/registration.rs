@@ -273,14 +273,9 @@ impl Edit<'_> {
                 shares_token,
             };
             let info = existing.unwrap_or_else(|| PlaceInfo {
-                owner: String::new(),
-                client: String::new(),
-                session: false,
                 joined_at: self.now,
                 granted_at: has_turn.then_some(self.now),
-                release_request: None,
-                registration: None,
-                share: None,
+                ..PlaceInfo::default()
             });
             let info = PlaceInfo { registration: Some(registration), ..info };
             if !self.places.update(&key, self.writer.batch(), |stored| *stored = info.clone()) {

@@ -30,7 +30,7 @@ impl Model {
     }
 
     fn hash(&self, revision: i64) -> u32 {
-        let mut hasher = Hasher::new();
+        let mut hasher = Hasher::default();
         let kept = self.kept(revision).map(|event| &event.record);
         kept.filter(|it| it.mod_revision().main <= revision).for_each(|it| hasher.record(it));
         (hasher.finish() ^ hasher.finish() >> 32) as u32
