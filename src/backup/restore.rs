@@ -122,9 +122,13 @@ fn build(
         plan.rebase.bump_revision = 0;
     }
     let rebase = plan.rebase;
-    if plan.digits == Some(TokenDigits::Fourteen) && header.revision >= TokenDigits::LONG_FROM {
-        let reason =
-            format!("the file is at revision {}, which has more than 14 digits", header.revision);
+    // A bump can pass the clock, and the first leader then takes long tokens. No member may decide that by its own clock here.
+    let is_bumped = plan.follows_clock() && rebase.bump_revision > 0;
+    let short_below = if is_bumped { TokenDigits::CLOCK_FROM } else { TokenDigits::LONG_FROM };
+    let bumped = header.revision.saturating_add(rebase.bump_revision);
+    let stays_short = bumped < short_below;
+    if plan.digits == Some(TokenDigits::Fourteen) && !stays_short {
+        let reason = format!("tokens after revision {bumped} can have more than 14 digits");
         return Err(ArchiveError::from(io::Error::new(io::ErrorKind::InvalidInput, reason)).into());
     }
     let mut leased_keys = None;
@@ -162,10 +166,7 @@ fn build(
     let keeping = RestoreRebase { mark_compacted: plan.follows_clock(), ..rebase };
     builder.write(keeping.keep_mark(summary.compacted == summary.revision))?;
 
-    // A bump can pass the clock, and the first leader then takes long tokens. No member may decide that by its own clock here.
-    let is_bumped = plan.follows_clock() && rebase.bump_revision > 0;
-    let short_below = if is_bumped { TokenDigits::CLOCK_FROM } else { TokenDigits::LONG_FROM };
-    let is_short = began_short && summary.revision < short_below;
+    let is_short = began_short && stays_short;
     let is_long_by_old_data =
         plan.digits.is_none() && plan.follows_clock() && is_short && had_long_tokens;
     let fitting =

@@ -114,6 +114,8 @@ fn tokens_grow_through_restores_with_a_bump() {
 
     // A larger one passes the clock, and the member's directory records the long tokens.
     let member = scene.member();
+    let fourteen = Plan { digits: Some(TokenDigits::Fourteen), ..bump(2_000_000_000) };
+    assert!(elected_in(&member, &newer, fourteen, UNIX_MS).is_err());
     for (ms, (file, plan)) in (1..).zip([(&newer, bump(2_000_000_000)), (&oldest, of_etcd)]) {
         let next = elected_in(&member, file, plan, UNIX_MS + ms).unwrap();
         assert_eq!(revision(&next), LONG + 1_000 * ms.cast_signed());
