@@ -274,10 +274,10 @@ def test_calls_that_keep_the_gil_for_a_tenth_of_the_ttl(
 
 def test_forks_with_the_oldest_dependencies(secure: Cluster, tmp_path: Path) -> None:
     oldest = TARGET / "clients/venv/oldest"
-    least = re.search(r'"hpack>=([\d.]+)', (SOURCE.parent / "pyproject.toml").read_text())[1]
+    least = re.search(r'"h2>=([\d.]+)', (SOURCE.parent / "pyproject.toml").read_text())[1]
     app = f"""
-    import asyncio, hpack, multiprocessing, subprocess, sys
-    assert hpack.__version__ == "{least}.0" and "grpc" not in sys.modules
+    import asyncio, h2, multiprocessing, subprocess, sys
+    assert h2.__version__ == "{least}.0" and "grpc" not in sys.modules
     async def take():
         async with holdfast_client.aio.Client(ttl=600).lock("child"):
             count()
