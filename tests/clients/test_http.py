@@ -145,6 +145,14 @@ def test_a_removed_waiter_is_told_why_and_does_not_return(single: Cluster) -> No
         assert "superseded" in answer["message"]
     assert len(single.places("deploy")) == 1
 
+    # A candidate's loop may take any other response than these for a reason to end.
+    poll |= {"request_id": uuid4().hex, "value": "candidate"}
+    waiter = call(single, "acquire", **poll, wait_seconds=600)
+    remove_waiter()
+    waiter.expect(503)
+    call(single, "acquire", **poll).expect(409)
+    remove_waiter()
+
     request = {"name": encoded("deploy"), "wait_ms": 600_000}
     with ThreadPoolExecutor() as pool:
         acquiring = pool.submit(post, single, "/holdfast.v1.Locks/Acquire", request, {})

@@ -234,9 +234,11 @@ impl Polled {
             let queue = NotGranted::read_local(node, &wish.want.name, token);
             Ok(Acquired::Busy(Box::new(queue), asked))
         };
+        // A candidate queues again after its removal, as in every leader loop. Otherwise its service could lose a standby.
+        let is_final = !wish.is_candidate;
         if entered.is_none() && self.state().is_none() {
             let enter = self.enter(wish);
-            if let Some(forced) = self.earlier_removal(&enter) {
+            if is_final && let Some(forced) = self.earlier_removal(&enter) {
                 return Ok(removed(&forced));
             }
             entered = Some(self.propose(epoch, SessionAction::Enter(enter)).await);
@@ -250,7 +252,8 @@ impl Polled {
             (Instant::now() + interval, node.replica.watch_leaderless());
         let token = self.state().map(|state| state.token);
         let gone = |token: Option<i64>| {
-            let forced = token.and_then(|it| node.forced_release_of(it)).filter(is_by_force);
+            let forced = token.and_then(|it| node.forced_release_of(it));
+            let forced = forced.filter(|it| is_final && is_by_force(it));
             forced.map(|it| removed(&it)).ok_or(Rejection::from(SessionRejection::Ended).into())
         };
         loop {
