@@ -57,7 +57,10 @@ async def complete_async(
 
 def _parts(value: object) -> list[object]:
     """A comprehension can start several. Work that has waited for a `Popen` has judged it too."""
-    parts = value if isinstance(value, list | tuple | set) else [value]
+    parts = [value]
+    if isinstance(value, list | tuple | set):
+        # Among other results, a generator is data. Alone, it is work that has never begun.
+        parts = [it for it in value if not (inspect.isgenerator(it) or inspect.isasyncgen(it))]
     return [it for it in parts if not isinstance(it, subprocess.Popen) or it.returncode is None]
 
 
@@ -72,6 +75,9 @@ def _join(part: object) -> None:
     elif isinstance(part, multiprocessing.process.BaseProcess):
         part.join()
         code = part.exitcode
+    elif isinstance(part, asyncio.Future) and part.cancelled():
+        # asyncio's own error would look like a cancellation of the caller.
+        raise concurrent.futures.CancelledError(f"the work has returned {part!r}")
     elif isinstance(part, asyncio.Future) and part.done():
         part.result()
     elif isinstance(part, asyncio.subprocess.Process) and part.returncode is not None:

@@ -467,8 +467,9 @@ class Client(BaseClient[Lock], _Keys):
     def publish(self, key: str | bytes, value: str | bytes) -> None:
         """Writes a key that lives as long as this client, such as the address of a service.
 
-        This overwrites the key. The client restores it whenever it is missing, but leaves the
-        value of another writer. Deleting or overwriting it through this client ends that.
+        This overwrites the key. The client checks it every 3 s, and restores it if it is missing,
+        but leaves the value of another writer. Deleting or overwriting it through this client
+        ends that.
         """
         _run(self._publish(key, value))
 
