@@ -20,7 +20,9 @@ const MAX_PAGE_BYTES: u128 = 2 << 20;
 const MIN_PAGE_BYTES: u128 = 32 << 10;
 /// Half of the shortest limit for a read.
 const PAGE_TIME: Duration = Duration::from_secs(1);
-/// A page has at most so many times the keys of the previous one: at first, and after a failure.
+/// The first page has one key. If that is small, the second has so many, to end most listings.
+const SECOND_PAGE_KEYS: i64 = 128;
+/// A later page has at most so many times the keys of the previous one: at first, and after a failure.
 const GROWTH: i64 = 8;
 const CAUTIOUS_GROWTH: i64 = 2;
 /// How often a listing starts again after a compaction.
@@ -84,7 +86,7 @@ impl Keys<'_> {
     /// `None` if the cluster no longer has the revision of the first page.
     async fn pages(self, mut request: RangeRequest) -> Result<Option<(i64, Values)>, Error> {
         let mut found = Values::new();
-        let mut growth = GROWTH;
+        let mut growth = SECOND_PAGE_KEYS;
         loop {
             let began = Instant::now();
             let page = match self.page(request.clone()).await {
@@ -106,6 +108,7 @@ impl Keys<'_> {
             let bytes: usize = page.kvs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
             let fitting = fitting_keys(page.kvs.len(), bytes, began.elapsed());
             request.limit = fitting.min(growth * request.limit);
+            growth = growth.min(GROWTH);
             request.key = Bytes::from([&last.key[..], &[0]].concat());
         }
     }
