@@ -32,6 +32,8 @@ RESTORE = "It checks each record and builds a store. etcd copies a file, and ind
 REBUILDS = "A member loads all values and queues into memory. etcd reads values on demand."
 DELETES = "It ends each lock and records that. For etcd they are only keys."
 ALL_MEMBERS = "It checks every member, and that they form one cluster. The peer asks one member."
+PAGES = "It first reads one key, so that large values also load over a slow link."
+PURE_PYTHON = "Its HTTP/2 is in Python, which survives a fork. The peer uses gRPC's C library."
 DURABLE_RENEWAL = "A renewal is committed on a majority. etcd renews only in its leader's memory."
 
 
@@ -100,8 +102,8 @@ class Pair:
 
 GO = Pair("go:holdfast", "clientv3", "go:etcd")
 RUST = Pair("rust:timed", "clientv3", "go:etcd")
-THREADS = Pair("python:threads", "etcd3", "python:etcd3")
-ASYNCIO = Pair("python:asyncio", "aetcd", "python:aetcd")
+THREADS = Pair("python:threads", "etcd3", "python:etcd3", PURE_PYTHON)
+ASYNCIO = Pair("python:asyncio", "aetcd", "python:aetcd", PURE_PYTHON)
 JAVA = Pair("java:holdfast", "gateway", "java:gateway", RENEWS)
 NODE = Pair("node:holdfast", "gateway", "node:gateway", RENEWS)
 HTTP = Pair("go:plain", "gateway", "go:plain", OWN_LEASE)
@@ -136,7 +138,7 @@ def keys(pair: Pair, large: int, view: int) -> Iterator[Row]:
     yield pair.row("fenced-put", "fenced", size=100)
     yield pair.row("get", "get", size=100)
     yield pair.row("put", "put", size=100)
-    yield pair.row("view-load-100", "view-load", size=100)
+    yield pair.row("view-load-100", "view-load", size=100, more=PAGES)
     yield pair.row("view-load-10k", "view-load", size=view, more=ORDERED_VIEW)
     yield pair.row("view-change-10k", "view-change", size=view, more=ORDERED_VIEW)
     yield pair.row("get-1mb", "get", size=large)

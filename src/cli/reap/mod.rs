@@ -36,6 +36,7 @@ The program must use a Holdfast library, `holdfast lock` or `holdfast elect`, an
 its other processes get SIGTERM, and SIGKILL a second later. Then its locks are freed, and recorded as lost in a crash.
 If reap is killed too, the next reap with that folder frees them, provided that the killed one was process 1 of a
 container, or that its cgroup is empty. If in doubt, reap logs why and lets the locks expire.
+If the cluster is unreachable, reap exits after 3s or --command-timeout, and the next reap frees the locks.
 
 reap needs the same endpoints and credentials as the program. Signals, the terminal and the exit code pass through.
 Without a program, the exit code is 1 if the folder or the cluster could not be used.
