@@ -90,7 +90,8 @@ impl<V> IntervalTree<V> {
         let priority = self.random.hash_one(self.inserted);
         let max_end = span.end.clone();
         let node = Box::new(Node { span, value, priority, max_end, left: None, right: None });
-        self.root = Some(insert(self.root.take(), node));
+        let (before, after) = split(self.root.take(), &node.span);
+        self.root = merge(merge(before, Some(node)), after);
     }
 
     pub fn remove(&mut self, span: &Span) -> Option<V> {
@@ -110,39 +111,19 @@ impl<V> IntervalTree<V> {
     }
 }
 
-fn insert<V>(link: Link<V>, new: Box<Node<V>>) -> Box<Node<V>> {
-    let Some(mut node) = link else { return new };
-    if new.span < node.span {
-        let left = insert(node.left.take(), new);
-        if left.priority > node.priority {
-            return rotate_right(node, left);
-        }
-        node.left = Some(left);
+/// Splits a tree into the nodes up to `span` and those after it.
+fn split<V>(link: Link<V>, span: &Span) -> (Link<V>, Link<V>) {
+    let Some(mut node) = link else { return (None, None) };
+    let other;
+    if *span < node.span {
+        (other, node.left) = split(node.left.take(), span);
+        node.update_max_end();
+        (other, Some(node))
     } else {
-        let right = insert(node.right.take(), new);
-        if right.priority > node.priority {
-            return rotate_left(node, right);
-        }
-        node.right = Some(right);
+        (node.right, other) = split(node.right.take(), span);
+        node.update_max_end();
+        (Some(node), other)
     }
-    node.update_max_end();
-    node
-}
-
-fn rotate_right<V>(mut node: Box<Node<V>>, mut left: Box<Node<V>>) -> Box<Node<V>> {
-    node.left = left.right.take();
-    node.update_max_end();
-    left.right = Some(node);
-    left.update_max_end();
-    left
-}
-
-fn rotate_left<V>(mut node: Box<Node<V>>, mut right: Box<Node<V>>) -> Box<Node<V>> {
-    node.right = right.left.take();
-    node.update_max_end();
-    right.left = Some(node);
-    right.update_max_end();
-    right
 }
 
 fn remove<V>(link: Link<V>, span: &Span, removed: &mut Option<V>) -> Link<V> {
