@@ -27,28 +27,12 @@ impl LeaseId {
     /// The inverse of [`LeaseId::to_hex`]. `None` for anything that `to_hex` does not print:
     /// padding, upper case, a plus sign, zero, or a value outside `i64`.
     pub fn from_hex(text: &[u8]) -> Option<LeaseId> {
-        let (negative, digits) = match text.strip_prefix(b"-") {
-            Some(rest) => (true, rest),
-            None => (false, text),
-        };
-        if digits.is_empty() || digits.len() > 16 || digits[0] == b'0' {
+        let digits = text.strip_prefix(b"-").unwrap_or(text);
+        let is_digit = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+        if digits.starts_with(b"0") || !digits.iter().all(is_digit) {
             return None;
         }
-        let mut magnitude: u64 = 0;
-        for digit in digits {
-            let value = match digit {
-                b'0'..=b'9' => digit - b'0',
-                b'a'..=b'f' => digit - b'a' + 10,
-                _ => return None,
-            };
-            magnitude = magnitude << 4 | u64::from(value);
-        }
-        let id = if negative {
-            0i64.checked_sub_unsigned(magnitude)
-        } else {
-            i64::try_from(magnitude).ok()
-        };
-        id.map(LeaseId)
+        i64::from_str_radix(str::from_utf8(text).ok()?, 16).ok().map(LeaseId)
     }
 }
 
