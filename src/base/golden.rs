@@ -25,10 +25,7 @@ pub fn compare(file: &str, written: &Lines) {
     if std::env::var("HOLDFAST_GOLDEN").is_ok_and(|value| value == "record") {
         let mut text = String::new();
         for (name, bytes) in written {
-            let digits = bytes.iter().fold(String::new(), |mut digits, byte| {
-                write!(digits, "{byte:02x}").expect("writing to a string");
-                digits
-            });
+            let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
             writeln!(text, "{name} {digits}").expect("writing to a string");
         }
         std::fs::write(path(file), text).expect("written");

@@ -1,19 +1,17 @@
 //! Random numbers for tests that are replayed from their seed.
 
+use crate::clock::{Entropy, SeededEntropy};
+
 /// A generator that gives the same numbers from the same seed in every build.
-pub struct Random(u64);
+pub struct Random(SeededEntropy);
 
 impl Random {
     pub fn new(seed: u64) -> Random {
-        Random(seed)
+        Random(SeededEntropy::new(seed))
     }
 
     pub fn number(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ mixed >> 31
+        self.0.random_u64()
     }
 
     pub fn below(&mut self, end: u64) -> u64 {

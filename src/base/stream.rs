@@ -22,7 +22,20 @@ macro_rules! delegate_to_stream {
             context: &mut std::task::Context<'_>,
             $($argument: $type)?
         ) -> std::task::Poll<std::io::Result<$output>> {
-            std::pin::Pin::new(&mut self.stream).$method(context, $($argument)?)
+            std::pin::Pin::new(&mut self.stream).$method(context, $($argument)?) }
+    };
+}
+
+/// Inside an `impl http_body::Body`: takes the end and the size of the body from the field `body`.
+#[macro_export]
+macro_rules! delegate_to_body {
+    () => {
+        fn is_end_stream(&self) -> bool {
+            self.body.is_end_stream()
+        }
+
+        fn size_hint(&self) -> http_body::SizeHint {
+            self.body.size_hint()
         }
     };
 }

@@ -234,8 +234,7 @@ impl Expectation {
 }
 
 fn shortened(mut text: String) -> String {
-    let end = (0..=MAX_DETAIL_BYTES).rfind(|at| text.is_char_boundary(*at));
-    text.truncate(end.unwrap_or(0));
+    text.truncate(text.floor_char_boundary(MAX_DETAIL_BYTES));
     text
 }
 

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
+use crate::convert;
 use holdfast_base::types::KeyRange;
 use holdfast_messages::pb::authpb;
 use holdfast_messages::pb::etcdserverpb::auth_server::Auth;
@@ -27,14 +28,10 @@ use holdfast_grpc::connection::Connection;
 use holdfast_grpc::status::{self, Refusal};
 
 pub struct AuthService {
-    node: Arc<Node>,
+    pub node: Arc<Node>,
 }
 
 impl AuthService {
-    pub fn new(node: Arc<Node>) -> AuthService {
-        AuthService { node }
-    }
-
     async fn caller(&self, metadata: &MetadataMap) -> Result<Caller, Status> {
         Ok(callers::caller(&self.node, metadata).await?)
     }
@@ -89,16 +86,11 @@ fn refused(refusal: AuthRejection) -> Status {
 fn permission(permission: Option<authpb::Permission>) -> Result<Permission, Status> {
     let permission = permission.ok_or(Refusal::PermissionNotGiven)?;
     let kind = kind(permission.perm_type);
-    let range = owned_range(&permission.key, &permission.range_end);
+    let range = convert::owned_range(&permission.key, &permission.range_end);
     if range.start().is_empty() || range.is_empty() {
         return Err(refused(AuthRejection::InvalidManagement));
     }
     Ok(Permission { range, kind })
-}
-
-/// Copies the range, because it lives as long as the role and must not keep the request's buffer.
-fn owned_range(key: &[u8], range_end: &[u8]) -> KeyRange {
-    KeyRange::from_wire(key.to_vec().into(), range_end.to_vec().into())
 }
 
 fn kind(number: i32) -> PermissionKind {
@@ -323,7 +315,7 @@ impl Auth for AuthService {
         &self,
         request: Request<pb::AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
-        let range = owned_range(&request.get_ref().key, &request.get_ref().range_end);
+        let range = convert::owned_range(&request.get_ref().key, &request.get_ref().range_end);
         let header = self
             .change(request, |it| AuthChange::RoleRevokePermission { role: it.role, range })
             .await?;

@@ -21,16 +21,12 @@ use holdfast_grpc::{callers, status};
 const MAX_PEER_URL_BYTES: usize = 4 << 10;
 
 pub struct ClusterService {
-    node: Arc<Node>,
+    pub node: Arc<Node>,
     /// Whether this member can connect to others with TLS.
-    tls: bool,
+    pub tls: bool,
 }
 
 impl ClusterService {
-    pub fn new(node: Arc<Node>, tls: bool) -> ClusterService {
-        ClusterService { node, tls }
-    }
-
     /// Normalises the URLs. `None` if members could not connect to them.
     ///
     /// # Errors

@@ -20,7 +20,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -91,7 +91,7 @@ impl Contention {
             return;
         };
         let turn: Turn = Arc::new(Mutex::new(Some(turn)));
-        if let Some(contested) = self.locked().get_mut(key) {
+        if let Some(contested) = locked(&self.keys).get_mut(key) {
             contested.reader = Some((client, turn.clone()));
         }
         tokio::spawn(async move {
@@ -102,7 +102,7 @@ impl Contention {
 
     /// Returns the lock of `key` if `client` is expected to read it again.
     fn join(&self, key: &Bytes, client: SocketAddr) -> Option<Arc<tokio::sync::Mutex<()>>> {
-        let mut keys = self.locked();
+        let mut keys = locked(&self.keys);
         let contested = keys.get_mut(key)?;
         let expected_reads = contested.expected_reads.get_mut(&client)?;
         *expected_reads -= 1;
@@ -116,7 +116,7 @@ impl Contention {
     }
 
     fn take_turn(&self, key: &Bytes, client: SocketAddr) -> Option<OwnedMutexGuard<()>> {
-        let mut keys = self.locked();
+        let mut keys = locked(&self.keys);
         let reader = &mut keys.get_mut(key)?.reader;
         let (_, turn) = reader.take_if(|(reader, _)| *reader == client)?;
         end(&turn)
@@ -127,7 +127,7 @@ impl Contention {
         if !had_conflict && !self.any_contested() {
             return;
         }
-        let mut keys = self.locked();
+        let mut keys = locked(&self.keys);
         let now = Instant::now();
         keys.retain(|_, contested| contested.forget_at > now);
         if had_conflict && !keys.contains_key(key) && keys.len() < MAX_KEYS {
@@ -144,10 +144,6 @@ impl Contention {
             }
         }
         self.contested.store(keys.len(), Ordering::Relaxed);
-    }
-
-    fn locked(&self) -> MutexGuard<'_, HashMap<Bytes, ContestedKey>> {
-        locked(&self.keys)
     }
 }
 

@@ -33,13 +33,7 @@ const ITEMS_PER_STEP: usize = 1_000;
 pub const READABLE_ONLY: &str = "holdfast-readable-only";
 
 pub struct LeaseService {
-    node: Arc<Node>,
-}
-
-impl LeaseService {
-    pub fn new(node: Arc<Node>) -> LeaseService {
-        LeaseService { node }
-    }
+    pub node: Arc<Node>,
 }
 
 #[tonic::async_trait]

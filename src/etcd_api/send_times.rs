@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use holdfast_base::metrics::{Buckets, Histogram, Page};
+use holdfast_base::metrics::{Histogram, Page};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct SendTimes {
     events: Histogram,
     /// The time per response, divided by its number of events.
@@ -24,13 +24,6 @@ pub enum ResponseKind {
     /// The creation or cancellation of a watch.
     Control,
     Progress,
-}
-
-impl Default for SendTimes {
-    fn default() -> SendTimes {
-        let new = || Histogram::new(Buckets::DISK);
-        SendTimes { events: new(), per_event: new(), control: new(), progress: new() }
-    }
 }
 
 impl SendTimes {

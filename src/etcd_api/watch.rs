@@ -9,13 +9,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::convert::owned_range;
 use crate::packed_events::PackedEvents;
 use crate::send_times::{ResponseKind, SendTimes};
 use holdfast_base::types::KeyRange;
@@ -428,26 +428,15 @@ fn next_response(events: &[Event], fragment_bytes: usize) -> (usize, usize) {
 fn spec(request: WatchCreateRequest) -> WatchSpec {
     let has = |filter: FilterType| request.filters.contains(&(filter as i32));
     let (no_put, no_delete) = (has(FilterType::Noput), has(FilterType::Nodelete));
-    let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
+    let key = if request.key.is_empty() { &[0] } else { &request.key[..] };
     WatchSpec {
         id: (request.watch_id != 0).then_some(request.watch_id),
-        range: owned_range(KeyRange::from_wire(key, request.range_end)),
+        range: owned_range(key, &request.range_end),
         start_revision: request.start_revision,
         prev_kv: request.prev_kv,
         no_put,
         no_delete,
         progress_notify: request.progress_notify,
-    }
-}
-
-/// Copies the range, because it lives as long as the watch and must not keep the connection's receive buffer in
-/// memory.
-fn owned_range(range: KeyRange) -> KeyRange {
-    let copy = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
-    match range {
-        KeyRange::One(key) => KeyRange::One(copy(key)),
-        KeyRange::Span { start, end } => KeyRange::Span { start: copy(start), end: copy(end) },
-        KeyRange::From(start) => KeyRange::From(copy(start)),
     }
 }
 

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::LinearizerOption;
-use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Notify, oneshot};
 
 use crate::proposals::forward::ReadPoint;
@@ -229,8 +228,7 @@ impl Reader {
         let me = self.replica.identity.member_id;
         // openraft's membership can be at most one change newer. The majorities before and after one change
         // have a member in common.
-        let membership =
-            self.replica.raft.server_metrics().borrow_watched().membership_config.clone();
+        let membership = self.replica.membership_in_log();
         let voters = membership.membership().get_joint_config();
         let mut role = self.replica.watch_role();
         tokio::select! {

@@ -72,7 +72,7 @@ pub fn caller_now(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure
 /// Waits for a token that this member does not know yet.
 pub async fn wait_for_token(node: &Node, metadata: &MetadataMap) {
     // If this member cannot catch up, the lookup of the token fails.
-    node.logins.await_token(token(metadata)).await;
+    _ = node.logins.catch_up_with_token(token(metadata)).await;
 }
 
 /// Rejects callers that are not administrators.

@@ -29,19 +29,14 @@ struct Requests {
     streams: Counter,
 }
 
-impl Requests {
-    fn counter(&self, rpc_kind: RpcKind) -> &Counter {
-        if rpc_kind.is_stream() { &self.streams } else { &self.unary }
-    }
-}
-
 impl ClientVersions {
     pub fn count(&self, headers: &HeaderMap, rpc_kind: RpcKind) {
         let name = match headers.get(&VERSION) {
             None => "unknown",
             Some(version) => version.to_str().unwrap_or(OTHER),
         };
-        self.requests(name).counter(rpc_kind).increment();
+        let Requests { unary, streams } = self.requests(name);
+        if rpc_kind.is_stream() { streams } else { unary }.increment();
     }
 
     fn requests(&self, name: &str) -> &Requests {

@@ -4,6 +4,7 @@
 //! it. The connection counts as closed when the stream is dropped, for whatever reason. The transport's
 //! keep-alive detects clients that have disappeared.
 
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,7 +19,7 @@ use super::grant_tracker::GrantTracker;
 use holdfast_fairness::budget::{Backlog, CallMemory};
 
 /// The connection of a call. Empty for streams that are not wrapped in [`Tracked`].
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 pub struct Connection {
     pub peer: Option<SocketAddr>,
     /// `peer` as text, which many calls store.
@@ -59,14 +60,10 @@ pub struct Lifetime(watch::Receiver<AtomicUsize>);
 impl Lifetime {
     /// Returns when the connection has closed. Until then, or until this is dropped, the connection has a lock.
     pub async fn carry_lock(mut self) {
-        struct Carried(Lifetime);
-        impl Drop for Carried {
-            fn drop(&mut self) {
-                self.0.0.borrow().fetch_sub(1, Ordering::Relaxed);
-            }
-        }
         self.0.borrow().fetch_add(1, Ordering::Relaxed);
-        let _carried = Carried(self.clone());
+        let _carried = DropGuard::new(self.0.clone(), |locks| {
+            _ = locks.borrow().fetch_sub(1, Ordering::Relaxed)
+        });
         // Nothing is ever sent on it.
         _ = self.0.changed().await;
     }
@@ -100,12 +97,15 @@ impl RoundTrip {
 /// A stream that notifies its calls when it is closed.
 pub struct Tracked<S = TcpStream> {
     stream: S,
-    connection: Connection,
+    pub connection: Connection,
     /// Dropped together with the stream.
     _alive: watch::Sender<AtomicUsize>,
-    _permit: Option<OwnedSemaphorePermit>,
-    eviction: Option<Arc<CancellationToken>>,
-    backlog: Arc<Backlog>,
+    /// Holds a place within the connection limit until the stream is closed.
+    pub permit: Option<OwnedSemaphorePermit>,
+    /// Cancelled when the connection must be closed for another.
+    pub eviction: Option<Arc<CancellationToken>>,
+    /// The estimate to which the stream's frame filter reports.
+    pub backlog: Arc<Backlog>,
 }
 
 impl<S> Tracked<S> {
@@ -120,7 +120,7 @@ impl<S> Tracked<S> {
             ..Connection::default()
         };
         let backlog = Arc::default();
-        Tracked { stream, connection, _alive: alive, _permit: None, eviction: None, backlog }
+        Tracked { stream, connection, _alive: alive, permit: None, eviction: None, backlog }
     }
 
     /// Marks the connection as encrypted, with the user in the client's certificate.
@@ -128,44 +128,6 @@ impl<S> Tracked<S> {
         self.connection.is_secure = true;
         self.connection.user = user.map(Arc::from);
         self
-    }
-
-    /// Attaches the state that the stream's frame filter updates.
-    pub fn with_filter_state(
-        mut self,
-        round_trip: RoundTrip,
-        grant_tracker: GrantTracker,
-    ) -> Tracked<S> {
-        self.connection.round_trip = round_trip;
-        self.connection.grant_tracker = grant_tracker;
-        self
-    }
-
-    /// Holds a permit of the connection limit until the stream is closed.
-    pub fn with_permit(self, permit: OwnedSemaphorePermit) -> Tracked<S> {
-        Tracked { _permit: Some(permit), ..self }
-    }
-
-    /// Attaches a token that is cancelled when the connection must make room for another.
-    pub fn with_eviction(self, eviction: Option<Arc<CancellationToken>>) -> Tracked<S> {
-        Tracked { eviction, ..self }
-    }
-
-    /// Attaches the estimate to which the stream's frame filter reports.
-    pub fn with_backlog(self, backlog: Arc<Backlog>) -> Tracked<S> {
-        Tracked { backlog, ..self }
-    }
-
-    pub fn backlog(&self) -> Arc<Backlog> {
-        self.backlog.clone()
-    }
-
-    pub fn eviction(&self) -> Option<CancellationToken> {
-        self.eviction.as_deref().cloned()
-    }
-
-    pub fn connection(&self) -> Connection {
-        self.connection.clone()
     }
 }
 
@@ -190,7 +152,7 @@ mod tests {
         let (stream, peer) = accepted.unwrap();
         let tracked = Tracked::from_peer(stream, Some(peer));
         let mut extensions = http::Extensions::new();
-        extensions.insert(tracked.connection());
+        extensions.insert(tracked.connection.clone());
         let connection = Connection::from_extensions(&extensions);
         assert_eq!(connection.peer_address(), client.local_addr().unwrap().to_string());
         let mut lifetime = connection.lifetime.unwrap().0;

@@ -1,27 +1,25 @@
 //! Sends clients away from a member that is out of service, because its disk is full or stalled.
 //!
-//! The [gate](super::gate) refuses new calls, and [`Dismissing`] ends the open ones. Clients continue on another member
-//! as if this one had died, with their leases and places. Calls that wait in a queue end only if another member can
-//! serve them.
+//! The [gate](super::gate) refuses new calls, and [`until_dismissed`] ends the open ones. Clients continue on another
+//! member as if this one had died, with their leases and places. Calls that wait in a queue end only if another member
+//! can serve them.
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::BoxFuture;
-use http::{HeaderMap, Request, Response};
-use http_body::{Frame, SizeHint};
+use http::{HeaderMap, Response};
+use http_body::Frame;
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::server::NamedService;
-use tower::Service;
 
+use super::gate::Answer;
 use super::status;
 use super::stopping::Stopping;
+use crate::trailers;
 use holdfast_base::sync::until_true;
 use holdfast_messages::pb::holdfastpb::Reason;
 use holdfast_node::Node;
@@ -52,42 +50,16 @@ pub(super) fn refusal(node: &Node, path: &str, headers: &HeaderMap) -> Option<St
     is_refused.then(|| status::refused_out_of_service(headers))
 }
 
-/// A generated server `S` whose calls end when the member leaves the service.
-#[derive(Clone)]
-pub struct Dismissing<S> {
-    pub service: S,
-    pub node: Arc<Node>,
-}
-
-impl<S: NamedService> NamedService for Dismissing<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
-
-impl<S> Service<Request<Body>> for Dismissing<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Answer;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(context)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Answer {
-        let dismissal = match request.uri().path() {
-            path if ALWAYS_SERVED.contains(&path) => return self.service.call(request),
-            path if WAITING.contains(&path) => self.node.disk_guard.watch_left_behind(),
-            _ => self.node.replica.watch_out_of_service(),
-        };
-        until_dismissed(dismissal, self.service.call(request)).boxed()
+/// What ends a call of `path`, unless it is always served.
+pub(super) fn signal(node: &Node, path: &str) -> Option<watch::Receiver<bool>> {
+    match path {
+        path if ALWAYS_SERVED.contains(&path) => None,
+        path if WAITING.contains(&path) => Some(node.disk_guard.watch_left_behind()),
+        _ => Some(node.replica.watch_out_of_service()),
     }
 }
 
-async fn until_dismissed(
+pub(super) async fn until_dismissed(
     mut dismissal: watch::Receiver<bool>,
     answer: Answer,
 ) -> Result<Response<Body>, Infallible> {
@@ -124,16 +96,10 @@ impl http_body::Body for DismissedBody {
         let dismissed = dismissed.get_or_insert_with(|| Stopping::new(dismissal.clone()));
         ready!(dismissed.poll_unpin(context));
         *body = Body::empty();
-        let mut trailers = HeaderMap::new();
-        let added = status::out_of_service(Reason::NoLeader).add_header(&mut trailers);
-        Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))))
+        Poll::Ready(Some(
+            trailers::of(&status::out_of_service(Reason::NoLeader)).map(Frame::trailers),
+        ))
     }
 
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    holdfast_base::delegate_to_body!();
 }

@@ -10,43 +10,25 @@ use std::task::{Context, Poll, ready};
 
 use axum::Router;
 use axum::routing::future::RouteFuture;
-use bytes::Bytes;
-use futures::future::BoxFuture;
 use http::{Request, Response};
-use http_body::{Frame, SizeHint};
+use http_body_util::Either;
 use tonic::body::Body;
-use tonic::codegen::StdError;
 use tower::Service;
 
 use super::gate::{CountedResponse, GateFuture};
 use super::request_head::is_grpc;
 
-/// A call in a gated service. All generated servers return the same type.
-pub type GatedCall = GateFuture<BoxFuture<'static, Result<Response<Body>, Infallible>>>;
-
 /// The gRPC services of a port.
 pub trait Services: Send + Sync + 'static {
     /// Passes `request` to the service `name`, or returns it if there is no such service.
-    fn call(&self, name: &str, request: Request<Body>) -> Result<GatedCall, Box<Request<Body>>>;
+    fn call(&self, name: &str, request: Request<Body>) -> Result<GateFuture, Box<Request<Body>>>;
 }
 
 /// All services of a port.
-pub struct Dispatch<S> {
-    services: Arc<S>,
-    http: Router,
-}
-
-impl<S> Dispatch<S> {
-    pub fn new(services: Arc<S>, http: Router) -> Dispatch<S> {
-        Dispatch { services, http }
-    }
-}
-
-// A derived implementation would require that the services can be cloned.
-impl<S> Clone for Dispatch<S> {
-    fn clone(&self) -> Dispatch<S> {
-        Dispatch { services: self.services.clone(), http: self.http.clone() }
-    }
+#[derive(Clone)]
+pub struct Dispatch {
+    pub services: Arc<dyn Services>,
+    pub http: Router,
 }
 
 /// The name of the service in `/SERVICE/METHOD`.
@@ -54,7 +36,7 @@ fn service_name(path: &str) -> Option<&str> {
     path.strip_prefix('/')?.split_once('/').map(|(service, _)| service)
 }
 
-impl<S: Services> Service<Request<Body>> for Dispatch<S> {
+impl Service<Request<Body>> for Dispatch {
     type Response = Response<ResponseBody>;
     type Error = Infallible;
     type Future = ResponseFuture;
@@ -85,7 +67,7 @@ impl<S: Services> Service<Request<Body>> for Dispatch<S> {
 
 /// The future response of a [`Dispatch`].
 pub enum ResponseFuture {
-    Grpc(GatedCall),
+    Grpc(GateFuture),
     Http(Pin<Box<RouteFuture<Infallible>>>),
 }
 
@@ -95,59 +77,17 @@ impl Future for ResponseFuture {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(match self.get_mut() {
             ResponseFuture::Grpc(call) => {
-                ready!(Pin::new(call).poll(context)).map(|it| it.map(ResponseBody::Grpc))
+                ready!(Pin::new(call).poll(context)).map(|it| it.map(Either::Left))
             }
             ResponseFuture::Http(call) => {
-                ready!(call.as_mut().poll(context)).map(|it| it.map(ResponseBody::Http))
+                ready!(call.as_mut().poll(context)).map(|it| it.map(Either::Right))
             }
         })
     }
 }
 
 /// The response body of a call.
-pub enum ResponseBody {
-    Grpc(CountedResponse),
-    Http(axum::body::Body),
-}
-
-impl Default for ResponseBody {
-    fn default() -> ResponseBody {
-        ResponseBody::Http(axum::body::Body::empty())
-    }
-}
-
-impl http_body::Body for ResponseBody {
-    type Data = Bytes;
-    type Error = StdError;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
-        Poll::Ready(match self.get_mut() {
-            ResponseBody::Grpc(body) => {
-                ready!(Pin::new(body).poll_frame(context)).map(|frame| frame.map_err(Into::into))
-            }
-            ResponseBody::Http(body) => {
-                ready!(Pin::new(body).poll_frame(context)).map(|frame| frame.map_err(Into::into))
-            }
-        })
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match self {
-            ResponseBody::Grpc(body) => body.is_end_stream(),
-            ResponseBody::Http(body) => body.is_end_stream(),
-        }
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self {
-            ResponseBody::Grpc(body) => body.size_hint(),
-            ResponseBody::Http(body) => body.size_hint(),
-        }
-    }
-}
+pub type ResponseBody = Either<CountedResponse, axum::body::Body>;
 
 #[cfg(test)]
 mod tests {

@@ -17,12 +17,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use axum::response::IntoResponse;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderName, Request, Response, StatusCode, header};
-use http_body::{Frame, SizeHint};
+use http::{HeaderMap, HeaderName, Request, Response, StatusCode};
+use http_body::Frame;
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
@@ -36,6 +37,7 @@ use super::request_memory::{RequestLimits, ReservedRequest, call_kind};
 use super::status::{self, Refusal};
 use super::{callers, dismissal, large};
 use crate::call_metrics::{Call, CallMetrics, MessageScanner, grpc_code};
+use crate::trailers;
 use holdfast_fairness::budget::{CallKind, CallMemory, Exhausted};
 use holdfast_node::Node;
 use holdfast_raft::replica::Failure;
@@ -51,6 +53,9 @@ const OPEN_TO_LEARNERS: [&str; 4] = [
     "/etcdserverpb.Maintenance/Snapshot",
     "/holdfast.v1.Monitor/Overview",
 ];
+
+/// The future of a call, which has the same type in all generated servers.
+pub(super) type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
 /// A generated server `S` behind the gate.
 #[derive(Clone)]
@@ -81,7 +86,8 @@ impl<S: NamedService> Gate<S> {
         Gate { service, state, methods, node: None }
     }
 
-    /// Without a node, the first call of a connection is admitted as that of a caller without a login.
+    /// Without a node, the first call of a connection is admitted as that of a caller without a login, and no call is
+    /// [dismissed](dismissal).
     pub fn with_users_of(self, node: &Arc<Node>) -> Gate<S> {
         Gate { node: Some(node.clone()), ..self }
     }
@@ -104,28 +110,16 @@ impl<S: NamedService> Gate<S> {
     }
 }
 
-impl<S: NamedService> NamedService for Gate<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<S> Service<Request<Body>> for Gate<S>
+impl<S> Gate<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>
         + NamedService
         + Clone
         + Send
         + 'static,
-    S::Future: Unpin,
 {
-    type Response = Response<CountedResponse>;
-    type Error = Infallible;
-    type Future = GateFuture<S::Future>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+    /// Generated servers are always ready, so this does not ask them.
+    pub fn call(&mut self, mut request: Request<Body>) -> GateFuture {
         if !is_grpc(request.headers()) {
             return GateFuture::Refused(Some(not_found()));
         }
@@ -154,19 +148,10 @@ where
         if *self.state.has_leader.borrow() {
             return self.forward(request, call, leader_loss);
         }
-        self.forward_after(elected(&self.state), request, call, leader_loss)
+        let mut gate = self.clone();
+        let begin: StartCall = Box::new(move |call| gate.forward(request, call, leader_loss));
+        GateFuture::Waiting { ready: elected(&self.state), call, begin: Some(begin) }
     }
-}
-
-impl<S> Gate<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
-        + NamedService
-        + Clone
-        + Send
-        + 'static,
-    S::Future: Unpin,
-{
     /// Makes the messages of `request` count in the metrics and in the client budget.
     fn wrap_body(
         &self,
@@ -188,38 +173,27 @@ where
         })
     }
 
-    /// Passes `request` to the service when `ready` returns true, and rejects it for lack of a leader otherwise.
-    fn forward_after(
-        &self,
-        ready: BoxFuture<'static, bool>,
-        request: Request<Body>,
-        call: Option<Call>,
-        leader_loss: Option<LeaderLoss>,
-    ) -> GateFuture<S::Future> {
-        let mut gate = self.clone();
-        let begin: StartCall<_> = Box::new(move |call| gate.forward(request, call, leader_loss));
-        GateFuture::Waiting { ready, call, begin: Some(begin) }
-    }
-
     /// Passes `request` to the service.
     fn forward(
         &mut self,
         request: Request<Body>,
         call: Option<Call>,
         leader_loss: Option<LeaderLoss>,
-    ) -> GateFuture<S::Future> {
+    ) -> GateFuture {
         let path = request.uri().path_and_query().cloned();
-        GateFuture::Running {
-            future: self.service.call(request),
-            service: S::NAME,
-            path,
-            call,
-            leader_loss,
-        }
+        let future = match self
+            .node
+            .as_ref()
+            .and_then(|node| dismissal::signal(node, request.uri().path()))
+        {
+            Some(signal) => dismissal::until_dismissed(signal, self.service.call(request)).boxed(),
+            None => self.service.call(request),
+        };
+        GateFuture::Running { future, service: S::NAME, path, call, leader_loss }
     }
 }
 
-fn refused<F>(mut call: Option<Call>, reason: impl Into<Status>) -> GateFuture<F> {
+fn refused(mut call: Option<Call>, reason: impl Into<Status>) -> GateFuture {
     let status = reason.into();
     if let Some(call) = &mut call {
         call.end(status.code());
@@ -258,19 +232,20 @@ fn elected(state: &GateState) -> BoxFuture<'static, bool> {
 }
 
 /// Passes a call that has waited to its service.
-type StartCall<F> = Box<dyn FnOnce(Option<Call>) -> GateFuture<F> + Send>;
+type StartCall = Box<dyn FnOnce(Option<Call>) -> GateFuture + Send>;
 
 /// The future response of a [`Gate`].
-pub enum GateFuture<F> {
+pub enum GateFuture {
     Refused(Option<Response<Body>>),
     /// The call requires a leader, and an election is running.
     Waiting {
+        /// Returns whether the election has produced a leader. Otherwise the call is rejected.
         ready: BoxFuture<'static, bool>,
         call: Option<Call>,
-        begin: Option<StartCall<F>>,
+        begin: Option<StartCall>,
     },
     Running {
-        future: F,
+        future: Answer,
         service: &'static str,
         path: Option<PathAndQuery>,
         /// `None` if the method does not exist.
@@ -280,20 +255,14 @@ pub enum GateFuture<F> {
     },
 }
 
-impl<F> Future for GateFuture<F>
-where
-    F: Future<Output = Result<Response<Body>, Infallible>> + Unpin,
-{
+impl Future for GateFuture {
     type Output = Result<Response<CountedResponse>, Infallible>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         if let GateFuture::Waiting { ready, call, begin } = this {
             let next = match ready.poll_unpin(context) {
-                Poll::Ready(true) => {
-                    let begin = begin.take().expect("a call begins once");
-                    begin(call.take())
-                }
+                Poll::Ready(true) => begin.take().expect("a call begins once")(call.take()),
                 Poll::Ready(false) => refused(call.take(), Refusal::NoLeader),
                 Poll::Pending if call.as_ref().is_some_and(Call::is_past_deadline) => {
                     refused(call.take(), Failure::TimedOut)
@@ -306,7 +275,7 @@ where
             GateFuture::Waiting { .. } => unreachable!("a call waits once"),
             GateFuture::Refused(response) => {
                 let response = response.take().expect("a future is not polled after its end");
-                Poll::Ready(Ok(response.map(CountedResponse::uncounted)))
+                Poll::Ready(Ok(response.map(|body| CountedResponse::new(body, None, None))))
             }
             GateFuture::Running { future, service, path, call, leader_loss } => {
                 let response = if is_ready(leader_loss, context) {
@@ -333,13 +302,7 @@ where
                         call.end(code);
                     }
                 }
-                let frames = MessageScanner::default();
-                Poll::Ready(Ok(response.map(|body| CountedResponse {
-                    body,
-                    call,
-                    frames,
-                    leader_loss,
-                })))
+                Poll::Ready(Ok(response.map(|body| CountedResponse::new(body, call, leader_loss))))
             }
         }
     }
@@ -358,8 +321,8 @@ pub struct CountedResponse {
 }
 
 impl CountedResponse {
-    fn uncounted(body: Body) -> CountedResponse {
-        CountedResponse { body, call: None, frames: MessageScanner::default(), leader_loss: None }
+    fn new(body: Body, call: Option<Call>, leader_loss: Option<LeaderLoss>) -> CountedResponse {
+        CountedResponse { body, call, frames: MessageScanner::default(), leader_loss }
     }
 
     fn end(&mut self, code: Code) {
@@ -383,10 +346,7 @@ impl http_body::Body for CountedResponse {
             this.body = Body::empty();
             let status = Status::from(Refusal::NoLeader);
             this.end(status.code());
-            let mut trailers = HeaderMap::new();
-            return Poll::Ready(Some(
-                status.add_header(&mut trailers).map(|()| Frame::trailers(trailers)),
-            ));
+            return Poll::Ready(Some(trailers::of(&status).map(Frame::trailers)));
         }
         let frame = ready!(Pin::new(&mut this.body).poll_frame(context));
         match &frame {
@@ -404,13 +364,7 @@ impl http_body::Body for CountedResponse {
         Poll::Ready(frame)
     }
 
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    holdfast_base::delegate_to_body!();
 }
 
 /// Replaces an error of tonic by the corresponding one of etcd. Returns other responses unchanged.
@@ -443,13 +397,7 @@ pub async fn unknown(request: Request<axum::body::Body>) -> Response<Body> {
 }
 
 fn not_found() -> Response<Body> {
-    let mut response = Response::new(Body::new("404 page not found\n".to_owned()));
-    *response.status_mut() = StatusCode::NOT_FOUND;
-    response.headers_mut().insert(
-        header::CONTENT_TYPE,
-        header::HeaderValue::from_static("text/plain; charset=utf-8"),
-    );
-    response
+    (StatusCode::NOT_FOUND, "404 page not found\n").into_response().map(Body::new)
 }
 
 /// Whether the client requires a leader.

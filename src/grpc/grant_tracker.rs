@@ -18,7 +18,6 @@
 //! was discarded.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::Waker;
@@ -83,7 +82,7 @@ impl GrantTracker {
     /// HTTP/1.1.
     pub fn mark(&self, headers: &mut HeaderMap, undo: impl FnOnce() + Send + 'static) {
         let mark = {
-            let mut state = self.state();
+            let mut state = locked(&self.0.state);
             if !state.has_filter {
                 return;
             }
@@ -104,7 +103,7 @@ impl GrantTracker {
 
     /// Enables marks. Called by the filter, which must see the connection from its first byte.
     pub fn enable(&self) {
-        self.state().has_filter = true;
+        locked(&self.0.state).has_filter = true;
     }
 
     /// Whether marks are waiting to pass the filter.
@@ -114,7 +113,7 @@ impl GrantTracker {
 
     /// Records that the response with this `mark` was written on `stream`.
     pub fn on_sent(&self, mark: u64, stream: u32) {
-        let mut state = self.state();
+        let mut state = locked(&self.0.state);
         let Some(Queued { undo, .. }) = state.queued.remove(&mark) else { return };
         if state.cancelled.contains(&stream) {
             self.sync_queued(state);
@@ -134,7 +133,7 @@ impl GrantTracker {
 
     /// Records that the client cancelled the call on `stream`. `waker` wakes the connection's task.
     pub fn on_cancelled(&self, stream: u32, waker: &Waker) {
-        let mut state = self.state();
+        let mut state = locked(&self.0.state);
         if let Some(undo) = state.sent.remove(&stream) {
             drop(state);
             return undo();
@@ -148,7 +147,7 @@ impl GrantTracker {
 
     /// Called once the library's whole buffer has passed the filter. Undoes the grants that the library discarded.
     pub fn on_flush(&self) {
-        let mut state = self.state();
+        let mut state = locked(&self.0.state);
         let discarded = state.queued.extract_if(|_, queued| queued.is_released);
         let discarded: Vec<Queued> = discarded.map(|(_, queued)| queued).collect();
         // The library drops responses of cancelled calls only.
@@ -159,32 +158,12 @@ impl GrantTracker {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state()
-    }
-
     /// Updates the counter and releases the lock. Call this after removing from `queued`.
     fn sync_queued(&self, mut state: MutexGuard<'_, State>) {
         self.0.queued.store(state.queued.len(), Ordering::Release);
         if state.queued.is_empty() {
             state.cancelled.clear();
         }
-    }
-}
-
-impl fmt::Debug for GrantTracker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = self.state();
-        f.debug_struct("GrantTracker")
-            .field("queued", &state.queued.len())
-            .field("sent", &state.sent.len())
-            .finish()
-    }
-}
-
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
     }
 }
 
@@ -211,7 +190,7 @@ impl AsRef<[u8]> for Mark {
 impl Drop for Mark {
     fn drop(&mut self) {
         let Some(tracker) = self.tracker.upgrade() else { return };
-        let mut state = tracker.state();
+        let mut state = locked(&tracker.state);
         let Some(queued) = state.queued.get_mut(&self.mark) else { return };
         queued.is_released = true;
         // Wake the connection's task: it may be idle by now, and would never flush again.

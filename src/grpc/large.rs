@@ -10,6 +10,7 @@
 //! A transaction that writes runs on every member as part of the log, including its ranges. For these, only the
 //! encoding and the check of their cost run here.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -100,24 +101,11 @@ pub async fn respond<M: Message + Default + 'static>(
 pub async fn run<T: Send + 'static>(
     work: impl FnOnce(&Arc<AtomicBool>) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let mut guard = CancelOnDrop::default();
-    let cancelled = guard.cancelled.clone();
+    let cancelled = Arc::new(AtomicBool::new(false));
+    let guard = DropGuard::new(cancelled.clone(), |it| it.store(true, Ordering::Relaxed));
     let done = fair::on_thread(Resource::Reading, move || work(&cancelled)).await;
-    guard.is_finished = true;
+    DropGuard::dismiss(guard);
     Ok(done.map_err(|_| Failure::Stopping)?)
-}
-
-/// Sets `cancelled` if it is dropped before the work has finished.
-#[derive(Default)]
-struct CancelOnDrop {
-    cancelled: Arc<AtomicBool>,
-    is_finished: bool,
-}
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.cancelled.store(!self.is_finished, Ordering::Relaxed);
-    }
 }
 
 /// The size of the pairs in a response.

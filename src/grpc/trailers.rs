@@ -18,6 +18,12 @@ pub fn match_etcd(fields: &mut HeaderMap) {
     }
 }
 
+/// The trailers that end a response with `status`.
+pub fn of(status: &Status) -> Result<HeaderMap, Status> {
+    let mut trailers = HeaderMap::new();
+    status.add_header(&mut trailers).map(|()| trailers)
+}
+
 /// Decodes all printable characters except `%`. A space at either end stays encoded, because HTTP/2 forbids it there.
 fn decode_printable(mut encoded: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(encoded.len());

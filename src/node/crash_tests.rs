@@ -23,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use super::lifecycle::data_dir::DataDir;
 use super::*;
 use holdfast_base::clock::ManualClock;
-use holdfast_base::metrics::Gauge;
 use holdfast_base::types::Timestamp;
 use holdfast_base::vfs::{MemVfs, Survival, Vfs};
 use holdfast_mvcc::Put;
@@ -31,6 +30,7 @@ use holdfast_raft::applier::{
     self, Applier, ApplyTiming, MemoryLimit, ScrubProgress, SharedMachine,
 };
 use holdfast_raft::log_store::{LogOptions, LogStore, WriterMode};
+use holdfast_raft::replica::meters::Meters;
 use holdfast_raft::types::{LogEntry, LogId, Payload, Raft, Vote};
 use holdfast_sled_store::{
     Batch, Engines, Memory, MemoryEngines, StateDir, StateWriter, WriterOptions,
@@ -182,17 +182,15 @@ impl OpenMember {
         let options = WriterOptions { flush_bytes: 1_500, ..WriterOptions::default() };
         let writer = Arc::new(StateWriter::start_inline(engine, applied, options));
         let machine = Arc::new(Mutex::new(machine));
-        let installing = Arc::<Gauge>::default();
+        let meters = Arc::<Meters>::default();
         let timing = ApplyTiming {
             clock: Arc::new(ManualClock::default()),
             slow_after: Duration::from_secs(1),
-            slow: Arc::default(),
-            times: Arc::default(),
-            installing: installing.clone(),
+            meters: meters.clone(),
         };
         let observer = Box::new(move |_: &Machine, applied: applier::Observed<'_>| {
             let is_installed = matches!(applied, applier::Observed::Installed { .. });
-            assert_eq!(installing.get(), u64::from(is_installed), "the value in `/metrics`");
+            assert_eq!(meters.installing.get(), u64::from(is_installed), "the value in `/metrics`");
         });
         let mut applier =
             Applier::new(machine.clone(), state, writer.clone(), home, observer, timing);
@@ -362,7 +360,7 @@ async fn a_state_that_does_not_fit_into_memory_is_loaded_after_the_restart() {
         member.apply(0..=14).await?;
         let (fits_in_memory, restart) = (Arc::new(|_| false), watch::Sender::new(false));
         let mut wanted = restart.subscribe();
-        member.applier = member.applier.with_memory_limit(MemoryLimit { fits_in_memory, restart });
+        member.applier.memory_limit = Some(MemoryLimit { fits_in_memory, restart });
         let state = donor.applier.get_current_snapshot().await?.expect("a state");
         tokio::select! {
             biased;

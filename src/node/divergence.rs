@@ -18,14 +18,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
 use crate::leadership::Leadership;
 use crate::membership::contacts::Contacts;
 use crate::propose::Proposer;
-use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_base::sync::{locked, until_true};
 use holdfast_base::types::MemberId;
 use holdfast_raft::frame;
@@ -101,7 +99,7 @@ pub struct DivergenceState {
     /// Set as soon as this member differs from the majority.
     differs: AtomicBool,
     /// The reason why this member must stop. Set once the alarm is raised.
-    fault: watch::Sender<Option<String>>,
+    pub(crate) fault: watch::Sender<Option<String>>,
 }
 
 impl DivergenceState {
@@ -182,29 +180,14 @@ fn compare_checkpoints(
 
 /// Compares this member's state with that of the others.
 pub struct Divergence {
-    replica: Arc<Replica>,
-    proposer: Arc<Proposer>,
-    leadership: Arc<Leadership>,
-    contacts: Arc<Contacts>,
-    state: Arc<DivergenceState>,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) proposer: Arc<Proposer>,
+    pub(crate) leadership: Arc<Leadership>,
+    pub(crate) contacts: Arc<Contacts>,
+    pub(crate) state: Arc<DivergenceState>,
 }
 
 impl Divergence {
-    pub fn new(
-        replica: Arc<Replica>,
-        proposer: Arc<Proposer>,
-        leadership: Arc<Leadership>,
-        contacts: Arc<Contacts>,
-        state: Arc<DivergenceState>,
-    ) -> Divergence {
-        Divergence { replica, proposer, leadership, contacts, state }
-    }
-
-    /// Becomes `Some` when this member must stop.
-    pub(crate) fn watch_divergence(&self) -> watch::Receiver<Option<String>> {
-        self.state.fault.subscribe()
-    }
-
     /// This member's checkpoints, for another member.
     pub(crate) fn checkpoints(&self) -> Checkpoints {
         let checkpoints = locked(&self.state.recent).all();
@@ -266,7 +249,7 @@ impl Divergence {
             first_rounds = if awaited { first_rounds - 1 } else { 0 };
             let pause = match awaited {
                 true => FIRST_INTERVAL,
-                false => time_to_aligned_tick(self.replica.clock.as_ref(), INTERVAL),
+                false => self.replica.time_to_tick(INTERVAL),
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
@@ -280,14 +263,8 @@ impl Divergence {
     /// checkpoint.
     async fn compare(&self) -> (Verdict, bool) {
         let me = self.replica.identity.member_id;
-        let (voters, others) = {
-            let metrics = self.replica.raft.server_metrics();
-            let membership = metrics.borrow_watched().membership_config.clone();
-            let voters: BTreeSet<MemberId> = membership.voter_ids().map(MemberId).collect();
-            let others: Vec<MemberId> = voters.iter().copied().filter(|id| *id != me).collect();
-            (voters, others)
-        };
-        let requests = others.into_iter().map(async |id| {
+        let voters = BTreeSet::from_iter(self.replica.voters_in_log());
+        let requests = voters.iter().copied().filter(|id| *id != me).map(async |id| {
             let mut client = self.replica.links_to(id)?.forward();
             let encoded = frame::encode(&()).ok()?;
             let response =

@@ -13,11 +13,9 @@
 //! | [`Compactor`] | [`compaction`] | removes old key history and log entries | `Router` |
 //! | [`MemoryGuard`] | [`memory`] | what fits, and alarm NOSPACE | `Reader`, `Router`, `Compactor` |
 //! | [`Proposer`] | [`propose`] | admits and proposes commands | `WriteLimit`, `Router`, `MemoryGuard` |
-//! | [`AutoCompactor`] | [`compaction`] | compacts on a schedule | `Proposer` |
 //! | [`Logins`] | [`auth`] | tokens, and calls in the name of a user | `Reader`, `Proposer` |
 //! | [`Leases`] | [`leases`] | keep-alives and expiry | `Reader`, `Proposer` |
 //! | [`Pinger`] | [`membership`] | which members answer | `Router` |
-//! | [`WallClock`] | [`leadership`] | the time of day | `Proposer` |
 //! | [`Leadership`] | [`leadership`] | elections, heartbeats, transfers | `Pinger` |
 //! | [`Members`] | [`membership`] | changes of the members | `Reader`, `Proposer`, `Pinger`, `Leadership` |
 //! | [`Upgrade`] | [`upgrade`] | raises the cluster version | `Proposer`, `Reader` |
@@ -67,13 +65,14 @@ mod status;
 mod upgrade;
 mod waiters;
 
+use std::sync::Mutex;
 use std::sync::{Arc, MutexGuard};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::task::TaskTracker;
 
 pub use auth::SessionLogin;
-pub use auth::jwt::{Jwt, JwtError, JwtOptions, methods as jwt_methods};
+pub use auth::jwt::{Jwt, JwtError, JwtOptions, Method as JwtMethod, methods as jwt_methods};
 pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure};
 pub use compaction::auto::AutoCompaction;
 pub use drift::{ClusterFacts, Drift, Expectations, fetch_members, ping_anew};
@@ -92,9 +91,8 @@ pub use membership::false_founder::refuse_false_founder;
 pub use membership::replacement::is_replaced;
 pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
-pub use metrics::certificates::CertificateExpiry;
+pub use metrics::certificates::{CertificateExpiry, Certificates};
 pub use metrics::locks::{LockCounts, LockMeters};
-pub use metrics::stats::NodeStats;
 pub use reads::jobs::{Job, JobRun, JobState};
 pub use reads::lock_list::LockQuery;
 pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
@@ -107,7 +105,6 @@ pub use waiters::{BecameFirst, Waiter, Waiters};
 
 use auth::Logins;
 use compaction::Compactor;
-use compaction::auto::AutoCompactor;
 use disk::DiskGuard;
 use divergence::Divergence;
 use drift::DriftCheck;
@@ -116,12 +113,10 @@ use holdfast_forwarding::proposals::write_limit::WriteLimit;
 use holdfast_forwarding::read_index::Reader;
 use holdfast_raft::replica::Replica;
 use leadership::Leadership;
-use leadership::wall_clock::WallClock;
 use leases::Leases;
 use membership::Members;
 use membership::contacts::Pinger;
 use memory::MemoryGuard;
-use metrics::certificates::Certificates;
 use metrics::last_backup::LastBackup;
 use metrics::locks::LockLedger;
 use propose::Proposer;
@@ -134,9 +129,7 @@ use holdfast_base::clock::Clock;
 use holdfast_base::thread_safe;
 use holdfast_base::types::{ClusterId, LeaseId, MemberId};
 use holdfast_mvcc::Store;
-use holdfast_raft::failover::FailoverCounts;
 use holdfast_raft::incarnation::IncarnationCheck;
-use holdfast_raft::links::RemovedMembers;
 use holdfast_state_machine::{Image, Machine, Reply};
 use holdfast_watch::Hub;
 
@@ -174,15 +167,13 @@ thread_safe!(
         pub replica: Arc<Replica>,
         pub reader: Arc<Reader>,
         pub write_limit: Arc<WriteLimit>,
-        router: Arc<Router>,
+        pub router: Arc<Router>,
         pub compactor: Arc<Compactor>,
         pub memory_guard: Arc<MemoryGuard>,
         pub proposer: Arc<Proposer>,
-        auto_compactor: Arc<AutoCompactor>,
         pub logins: Arc<Logins>,
         pub leases: Arc<Leases>,
-        pinger: Arc<Pinger>,
-        pub wall_clock: Arc<WallClock>,
+        pub pinger: Arc<Pinger>,
         pub leadership: Arc<Leadership>,
         pub members: Arc<Members>,
         pub upgrade: Arc<Upgrade>,
@@ -190,7 +181,7 @@ thread_safe!(
         pub disk_guard: Arc<DiskGuard>,
         pub drift: DriftCheck,
         pub intake: SessionIntake,
-        pub certificates: Certificates,
+        pub certificates: Mutex<Certificates>,
         last_backup: Arc<LastBackup>,
         hub: Hub,
         waiters: Arc<Waiters>,
@@ -227,19 +218,9 @@ impl Node {
         &self.hub
     }
 
-    /// The members that were removed. Their calls must be refused.
-    pub fn retired(&self) -> &Arc<RemovedMembers> {
-        &self.replica.shared.retired
-    }
-
     /// The cluster's incarnation, for checking calls from other members.
     pub fn incarnation(&self) -> &Arc<IncarnationCheck> {
         &self.replica.shared.incarnation
-    }
-
-    /// Metrics of the detection of dead leaders.
-    pub fn failover(&self) -> &FailoverCounts {
-        self.leadership.failover.counts()
     }
 
     pub fn clock(&self) -> &Arc<dyn Clock> {

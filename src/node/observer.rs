@@ -39,48 +39,34 @@ pub(super) struct Recipients {
 }
 
 /// Passes each applied entry to the parts of the member that need it.
-pub(super) fn observer(me: MemberId, recipients: Recipients) -> Observer {
-    let Recipients {
-        shared,
-        calls,
-        hub,
-        waiters,
-        sessions,
-        lock_lister,
-        locks,
-        auth,
-        memory,
-        divergence,
-        lessor,
-        compacted,
-    } = recipients;
+pub(super) fn observer(me: MemberId, to: Recipients) -> Observer {
     // Outcomes of local calls, held back until all commands of their log entry are applied.
     let mut outcomes = Vec::<(u64, Answer)>::new();
     Box::new(move |machine, applied| {
-        shared.space.record(machine);
+        to.shared.space.record(machine);
         let position = match applied {
             Observed::Entry { position, entry, outcome, is_last } => {
                 match &outcome.reply {
-                    Ok(reply) => shared.meters.count(reply),
-                    Err(rejection) => auth.on_rejection(rejection),
+                    Ok(reply) => to.shared.meters.count(reply),
+                    Err(rejection) => to.auth.on_rejection(rejection),
                 }
-                locks.on_entry(machine, entry, &outcome);
-                hub.publish(outcome.revision, &outcome.events);
-                lock_lister.on_outcome(&outcome);
-                waiters.on_effects(&outcome.effects, outcome.revision);
+                to.locks.on_entry(machine, entry, &outcome);
+                to.hub.publish(outcome.revision, &outcome.events);
+                to.lock_lister.on_outcome(&outcome);
+                to.waiters.on_effects(&outcome.effects, outcome.revision);
                 if let Command::ExpireRequests(requests) = &entry.command {
-                    sessions.on_expiry(machine, requests);
+                    to.sessions.on_expiry(machine, requests);
                 }
-                sessions.on_effects(&outcome.effects);
+                to.sessions.on_effects(&outcome.effects);
                 if outcome.effects.iter().any(|effect| matches!(effect, Effect::LeaseHeld { .. })) {
-                    lessor.notify_one();
+                    to.lessor.notify_one();
                 }
                 match &entry.command {
-                    Command::Compact { .. } | Command::DropTombstones => compacted.notify_one(),
+                    Command::Compact { .. } | Command::DropTombstones => to.compacted.notify_one(),
                     // Leases may expire again.
-                    Command::Alarm(_) => lessor.notify_one(),
+                    Command::Alarm(_) => to.lessor.notify_one(),
                     Command::RaiseVersion(_) => {
-                        if shared.on_version(machine) && entry.origin.member == me {
+                        if to.shared.on_version(machine) && entry.origin.member == me {
                             let version = machine.version();
                             tracing::info!(
                                 %version,
@@ -88,20 +74,20 @@ pub(super) fn observer(me: MemberId, recipients: Recipients) -> Observer {
                                 "the cluster version has risen: members of earlier releases can no longer participate"
                             );
                         }
-                        lock_lister.restart();
+                        to.lock_lister.restart();
                     }
                     Command::PublishMember { .. } => {
-                        shared.incarnation.set_applied(machine.incarnation());
+                        to.shared.incarnation.set_applied(machine.incarnation());
                     }
                     Command::Auth(change) if outcome.reply.is_ok() => {
-                        auth.on_change(machine, change);
+                        to.auth.on_change(machine, change);
                     }
                     Command::Session(SessionCommand {
                         lease,
                         action: SessionAction::Enter(_),
                         ..
                     }) => {
-                        auth.on_request(machine, *lease);
+                        to.auth.on_request(machine, *lease);
                     }
                     _ => {}
                 }
@@ -116,47 +102,47 @@ pub(super) fn observer(me: MemberId, recipients: Recipients) -> Observer {
                     }
                 }
                 if !is_last {
-                    shared.applying.store(position.index, Ordering::Relaxed);
+                    to.shared.applying.store(position.index, Ordering::Relaxed);
                     return;
                 }
                 position
             }
             Observed::Other { position, membership } => {
                 if let Some(membership) = membership {
-                    shared.on_membership(me, membership, machine);
+                    to.shared.on_membership(me, membership, machine);
                 }
                 position
             }
             Observed::Installed { position, membership } => {
-                shared.on_membership(me, membership, machine);
-                locks.rebuild(machine);
+                to.shared.on_membership(me, membership, machine);
+                to.locks.rebuild(machine);
                 // Before watchers are woken, because their users may have lost rights.
-                auth.on_installed(machine);
-                hub.reset();
-                divergence.reset();
-                waiters.on_installed();
-                lock_lister.restart();
-                shared.on_version(machine);
-                shared.incarnation.set_applied(machine.incarnation());
-                calls.fail_sent();
+                to.auth.on_installed(machine);
+                to.hub.reset();
+                to.divergence.reset();
+                to.waiters.on_installed();
+                to.lock_lister.restart();
+                to.shared.on_version(machine);
+                to.shared.incarnation.set_applied(machine.incarnation());
+                to.calls.fail_sent();
                 // The state may contain compacted history that is not removed yet.
-                compacted.notify_one();
+                to.compacted.notify_one();
                 position
             }
         };
-        memory.record(machine);
-        divergence.record(position.index, machine.digest());
+        to.memory.record(machine);
+        to.divergence.record(position.index, machine.digest());
         // Usually there are no receivers. Skip the notification then, because it is not free.
-        shared.applied.send_if_modified(|applied| {
+        to.shared.applied.send_if_modified(|applied| {
             *applied = position.index;
-            shared.applied.receiver_count() > 0
+            to.shared.applied.receiver_count() > 0
         });
         // Answer only after the index is published. The caller may pass the index to other members as
         // applied.
         for (call, outcome) in outcomes.drain(..) {
-            calls.answer(call, outcome);
+            to.calls.answer(call, outcome);
         }
-        shared.role.on_applied(position.term, machine.now());
+        to.shared.role.on_applied(position.term, machine.now());
     })
 }
 

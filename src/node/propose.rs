@@ -20,24 +20,15 @@ pub(crate) type Turn = Option<futures::channel::oneshot::Sender<()>>;
 
 /// Proposes the commands that this member has the version, the space and the memory for.
 pub struct Proposer {
-    replica: Arc<Replica>,
-    router: Arc<Router>,
-    write_limit: Arc<WriteLimit>,
-    memory_guard: Arc<MemoryGuard>,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) write_limit: Arc<WriteLimit>,
+    pub(crate) memory_guard: Arc<MemoryGuard>,
     /// Set once the cluster is known to be in no [`pause`].
-    is_pause_over: AtomicBool,
+    pub(crate) is_pause_over: AtomicBool,
 }
 
 impl Proposer {
-    pub fn new(
-        replica: Arc<Replica>,
-        router: Arc<Router>,
-        write_limit: Arc<WriteLimit>,
-        memory_guard: Arc<MemoryGuard>,
-    ) -> Proposer {
-        Proposer { replica, router, write_limit, memory_guard, is_pause_over: false.into() }
-    }
-
     /// Proposes `command` in the name of `principal`, and returns the result of applying it here. For clients see
     /// [`Logins::propose_for`](crate::node::Logins::propose_for).
     ///

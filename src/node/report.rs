@@ -8,7 +8,9 @@ use prost::Message;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
+use crate::Certificates;
 use crate::{Drift, Node};
+use holdfast_base::sync::locked;
 use holdfast_base::types::MemberId;
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::peer::{Frame, reports_server};
@@ -46,12 +48,12 @@ fn own_report(node: &Node) -> pb::MemberReport {
         name: alarm.kind.name().to_owned(),
         member_id: alarm.member.0,
     });
-    let certificates =
-        node.certificates.certificates().into_iter().map(|it| pb::CertificateExpiry {
-            file: it.file,
-            expires_unix_seconds: it.expires_at,
-            warn_unix_seconds: it.warn_at,
-        });
+    let Certificates { expiries, has_refused_files } = locked(&node.certificates).clone();
+    let certificates = expiries.into_iter().map(|it| pb::CertificateExpiry {
+        file: it.file,
+        expires_unix_seconds: it.expires_at,
+        warn_unix_seconds: it.warn_at,
+    });
     let could_found_second_cluster = node.members.could_found_second_cluster();
     let mut drift = node.drift.drift();
     // The first has its own note about the list. With the second, the stored URL may be wrong instead of the list.
@@ -71,7 +73,7 @@ fn own_report(node: &Node) -> pb::MemberReport {
         alarms: alarms.collect(),
         certificates: certificates.collect(),
         last_backup_unix_seconds: node.last_backup_of_cluster().unwrap_or(0),
-        has_refused_files: node.certificates.has_refused_files(),
+        has_refused_files,
         overload: node.replica.scheduler().largest_consumer().map(|it| pb::LargestConsumer {
             user: it.user,
             client: it.client,

@@ -18,7 +18,8 @@ pub struct SessionIntake {
     client_budget: Arc<Budget>,
     welcomes_sessions: AtomicBool,
     default_session_ttl_seconds: AtomicI64,
-    move_requests: Arc<Counter>,
+    /// Counts the sessions that this member has asked to move.
+    pub move_requests: Arc<Counter>,
 }
 
 impl SessionIntake {
@@ -45,11 +46,6 @@ impl SessionIntake {
     /// Call this before the member serves clients or peers.
     pub fn set_default_session_ttl_seconds(&self, seconds: i64) {
         self.default_session_ttl_seconds.store(seconds, Ordering::Relaxed);
-    }
-
-    /// Counts the sessions that this member has asked to move.
-    pub fn session_move_requests(&self) -> &Arc<Counter> {
-        &self.move_requests
     }
 
     /// How many sessions this member can have, with the present ones. Zero for a learner, and while it starts, stops or

@@ -25,14 +25,14 @@ use openraft::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::sync::watch;
 
-use super::apply_times::ApplyTimes;
 use super::log_retention::LogRetention;
 use super::log_store::LogStore;
 use super::snapshot::{RaftState, SnapshotData};
 use super::types::{LogEntry, LogId, Membership, Raft, SnapshotMeta, SnapshotOf};
 use super::{notices, wire};
+use crate::replica::meters::Meters;
 use holdfast_base::clock::Clock;
-use holdfast_base::metrics::{Counter, Gauge, return_unused_memory};
+use holdfast_base::metrics::return_unused_memory;
 use holdfast_base::mutant;
 use holdfast_base::sync::locked;
 use holdfast_base::types::MemberId;
@@ -96,11 +96,7 @@ pub type SharedMachine = Arc<Mutex<Machine>>;
 pub struct ApplyTiming {
     pub clock: Arc<dyn Clock>,
     pub slow_after: Duration,
-    /// Entries that took longer than `slow_after`.
-    pub slow: Arc<Counter>,
-    pub times: Arc<ApplyTimes>,
-    /// The number of snapshots being installed.
-    pub installing: Arc<Gauge>,
+    pub meters: Arc<Meters>,
 }
 
 /// Handles a received snapshot that does not fit in memory alongside the current state.
@@ -133,15 +129,16 @@ pub struct Applier {
     stays_open: bool,
     observer: Observer,
     timing: ApplyTiming,
-    log_retention: Arc<LogRetention>,
+    /// Tracks the log entries that must be retained for outgoing snapshots.
+    pub log_retention: Arc<LogRetention>,
     /// `None` where memory is not limited.
-    memory_limit: Option<MemoryLimit>,
+    pub memory_limit: Option<MemoryLimit>,
     /// Whether memory is so short that writes must wait for the removal of compacted records.
-    frees_first: Box<dyn Fn() -> bool + Send + Sync>,
+    pub frees_first: Box<dyn Fn() -> bool + Send + Sync>,
     /// How much had been added to the store when that was last considered.
     freed_at_bytes: u64,
     /// Needed if large entries arrive as stubs.
-    log: Option<LogStore>,
+    pub log: Option<LogStore>,
 }
 
 impl Applier {
@@ -186,26 +183,6 @@ impl Applier {
         }
     }
 
-    /// Adds a memory limit for received states.
-    pub fn with_memory_limit(self, memory_limit: MemoryLimit) -> Applier {
-        Applier { memory_limit: Some(memory_limit), ..self }
-    }
-
-    /// Lets writes wait for the removal of compacted records while `frees_first` returns true.
-    pub fn freeing_first_if(self, frees_first: Box<dyn Fn() -> bool + Send + Sync>) -> Applier {
-        Applier { frees_first, ..self }
-    }
-
-    /// Reads the entries that arrive as stubs from `log`.
-    pub fn with_log(self, log: LogStore) -> Applier {
-        Applier { log: Some(log), ..self }
-    }
-
-    /// Tracks the log entries that must be retained for outgoing snapshots.
-    pub fn log_retention(&self) -> Arc<LogRetention> {
-        self.log_retention.clone()
-    }
-
     /// Applies one log entry, and adds the changes to `batch`. Returns its work.
     async fn apply_one(&mut self, entry: &LogEntry, batch: &mut Batch) -> Result<usize, Fault> {
         let commands = decode(entry)?;
@@ -217,11 +194,14 @@ impl Applier {
             tokio::time::sleep(pause).await;
         }
         let began_at = self.timing.clock.monotonic();
-        self.timing.times.record_long_entry(began_at, None);
+        self.timing.meters.apply_times.record_long_entry(began_at, None);
         // After a start, the allocator still has the memory that loading the state has freed.
         return_unused_memory();
         let work = self.apply_commands(entry, &commands, batch);
-        self.timing.times.record_long_entry(began_at, Some(self.timing.clock.monotonic()));
+        self.timing
+            .meters
+            .apply_times
+            .record_long_entry(began_at, Some(self.timing.clock.monotonic()));
         work
     }
 
@@ -289,10 +269,10 @@ impl Applier {
         let took = self.timing.clock.monotonic().saturating_sub(*started_at);
         *started_at += took;
         if let Some(operation) = entry.command.operation() {
-            self.timing.times.for_operation(operation).observe(took, succeeded);
+            self.timing.meters.apply_times.for_operation(operation).observe(took, succeeded);
         }
         if took >= self.timing.slow_after {
-            self.timing.slow.increment();
+            self.timing.meters.slow_applies.increment();
             let index = position.index;
             tracing::warn!(index, took_ms = took.as_millis() as u64, "apply took too long");
         }

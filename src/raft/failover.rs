@@ -22,7 +22,7 @@
 
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -73,10 +73,6 @@ impl RaftView {
     fn is_voter(&self, member: u64) -> bool {
         self.voters.iter().any(|voters| voters.contains(&member))
     }
-
-    fn has_majority(&self, granted: &BTreeSet<u64>) -> bool {
-        has_majority(&self.voters, granted)
-    }
 }
 
 #[derive(Default)]
@@ -106,7 +102,7 @@ pub struct FastFailover {
     suspicion: Notify,
     ended: Notify,
     shorter_log_seen: Notify,
-    counts: FailoverCounts,
+    pub counts: FailoverCounts,
 }
 
 /// Counters for metrics.
@@ -154,14 +150,10 @@ impl FastFailover {
         }
     }
 
-    pub fn counts(&self) -> &FailoverCounts {
-        &self.counts
-    }
-
     /// Reports that a stream from or to the leader has ended. `status`: the reason, if there is one.
     pub fn report_broken_stream(&self, status: Option<&Status>) {
         {
-            let mut state = self.lock();
+            let mut state = locked(&self.state);
             state.ended_at = Some(self.contact.messages());
             if status.is_some_and(|status| io_error(status).is_some()) {
                 state.lost_at = state.ended_at;
@@ -183,7 +175,7 @@ impl FastFailover {
 
     /// Whether a member with a shorter log has asked for a pre-vote of any kind since the last message of a leader.
     pub fn has_refused_shorter_log(&self) -> bool {
-        self.lock().shorter_log_at == Some(self.contact.messages())
+        locked(&self.state).shorter_log_at == Some(self.contact.messages())
     }
 
     /// The time since the last message of a leader. `None` before the first one.
@@ -209,7 +201,7 @@ impl FastFailover {
     /// Whether another candidate has this member's pre-vote.
     pub fn granted_to_another(&self) -> bool {
         let now = self.links.now();
-        self.lock().holder(now, self.timeout).is_some_and(|holder| holder != self.me)
+        locked(&self.state).holder(now, self.timeout).is_some_and(|holder| holder != self.me)
     }
 
     /// Asks all voters for their pre-vote, and starts an election if a majority gives it.
@@ -226,12 +218,12 @@ impl FastFailover {
         let is_granted_to_self = |granted_to: &mut (u64, Duration)| granted_to.0 == self.me;
         // Meanwhile this member may have given its pre-vote to a better candidate.
         if result == PreVotes::ElectionStarted
-            && !self.lock().granted_to.as_mut().is_some_and(is_granted_to_self)
+            && !locked(&self.state).granted_to.as_mut().is_some_and(is_granted_to_self)
         {
             result = PreVotes::Refused;
         }
         if result != PreVotes::ElectionStarted {
-            self.lock().granted_to.take_if(is_granted_to_self);
+            locked(&self.state).granted_to.take_if(is_granted_to_self);
             return result;
         }
         // To openraft this looks like a transfer by the dead leader. openraft verifies that this member still
@@ -259,7 +251,7 @@ impl FastFailover {
         let mut responses: FuturesUnordered<_> = others
             .map(|(id, node)| async { (*id, self.request_pre_vote(*id, node, &request).await) })
             .collect();
-        while !view.has_majority(&granted) {
+        while !has_majority(&view.voters, &granted) {
             match responses.next().await {
                 Some((id, Ok(answer))) => {
                     tracing::debug!(member = %MemberId(id), %answer, "pre-vote");
@@ -303,7 +295,7 @@ impl FastFailover {
         let answer = self.raft.pre_vote(request.clone()).await;
         let answer = answer.map_err(|error| Status::unavailable(error.to_string()))?;
         if request.last_log_id < answer.last_log_id {
-            self.lock().shorter_log_at = Some(self.contact.messages());
+            locked(&self.state).shorter_log_at = Some(self.contact.messages());
         }
         if answer.vote_granted || !for_failover {
             return Ok(answer);
@@ -356,7 +348,7 @@ impl FastFailover {
         if tokio::time::timeout(self.timeout, self.ended_after(messages)).await.is_err() {
             return false;
         }
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         // A slow leader ends streams, but its connections do not break.
         if found == Probe::Silent && state.lost_at != Some(messages) {
             return false;
@@ -375,7 +367,7 @@ impl FastFailover {
         loop {
             let mut ended = pin!(self.ended.notified());
             ended.as_mut().enable();
-            if self.lock().ended_at == Some(messages) {
+            if locked(&self.state).ended_at == Some(messages) {
                 return;
             }
             ended.await;
@@ -408,7 +400,7 @@ impl FastFailover {
     /// Whether the leader with `vote` was found dead, and no leader message has arrived since.
     fn is_known_dead(&self, vote: &Vote) -> bool {
         let messages = self.contact.messages();
-        self.lock().dead.is_some_and(|(dead, then)| dead == *vote && then == messages)
+        locked(&self.state).dead.is_some_and(|(dead, then)| dead == *vote && then == messages)
     }
 
     /// Gives `candidate` this member's pre-vote, unless another candidate has it. `better`: the candidate's
@@ -416,7 +408,7 @@ impl FastFailover {
     /// candidacy.
     fn grant(&self, candidate: u64, better: bool) -> bool {
         let now = self.links.now();
-        self.lock().grant(candidate, now, self.timeout, better.then_some(self.me))
+        locked(&self.state).grant(candidate, now, self.timeout, better.then_some(self.me))
     }
 
     async fn raft_view(&self) -> Option<RaftView> {
@@ -432,10 +424,6 @@ impl FastFailover {
         });
         // Fails only while this member stops.
         view.await
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
     }
 }
 
@@ -511,9 +499,9 @@ mod tests {
             voters: vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5])],
             nodes: Vec::new(),
         };
-        assert!(!view.has_majority(&BTreeSet::from([2, 3])));
-        assert!(!view.has_majority(&BTreeSet::from([1, 2, 4])));
-        assert!(view.has_majority(&BTreeSet::from([2, 3, 4])));
+        assert!(!has_majority(&view.voters, &BTreeSet::from([2, 3])));
+        assert!(!has_majority(&view.voters, &BTreeSet::from([1, 2, 4])));
+        assert!(has_majority(&view.voters, &BTreeSet::from([2, 3, 4])));
         assert_eq!(view.leader(), Some(1));
         assert!(!view.is_voter(6));
     }

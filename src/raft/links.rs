@@ -204,14 +204,14 @@ impl Links {
         }
         let traffic = self.traffic.for_peer(MemberId(target));
         let urls = Urls::new(node.peer_urls);
-        let open_bulk = || open(&urls, Arc::new(BulkDial(self.dial.clone())), NO_PING_TIMEOUT);
+        let open = |dial, ping_timeout| {
+            open(&urls, dial, ping_timeout)
+                .map(|service| Outgoing { service, traffic: traffic.clone() })
+        };
         let peer = Peer {
-            control: Outgoing::new(
-                open(&urls, self.watched_dial(), PING_TIMEOUT)?,
-                traffic.clone(),
-            ),
-            bulk: Outgoing::new(open_bulk()?, traffic.clone()),
-            sessions: Outgoing::new(open_bulk()?, traffic.clone()),
+            control: open(self.watched_dial(), PING_TIMEOUT)?,
+            bulk: open(Arc::new(BulkDial(self.dial.clone())), NO_PING_TIMEOUT)?,
+            sessions: open(Arc::new(BulkDial(self.dial.clone())), NO_PING_TIMEOUT)?,
             identity: self.identity_for(target),
             urls,
             closed: CancellationToken::new(),
@@ -359,18 +359,24 @@ fn connector(
     })
 }
 
+/// Lifts tonic's limits on the size of a client's or a server's messages to [`MAX_FRAME_BYTES`].
+#[macro_export]
+macro_rules! with_frame_limits {
+    ($service:expr) => {
+        $service
+            .max_decoding_message_size($crate::frame::MAX_FRAME_BYTES)
+            .max_encoding_message_size($crate::frame::MAX_FRAME_BYTES)
+    };
+}
+
 impl Peer {
     pub fn raft(&self) -> RaftClient<PeerChannel> {
-        RaftClient::with_interceptor(self.control.clone(), self.identity.clone())
-            .max_decoding_message_size(MAX_FRAME_BYTES)
-            .max_encoding_message_size(MAX_FRAME_BYTES)
+        with_frame_limits!(RaftClient::new(self.over(&self.control)))
     }
 
     /// For entries and snapshots.
     pub fn raft_bulk(&self) -> RaftClient<PeerChannel> {
-        RaftClient::with_interceptor(self.bulk.clone(), self.identity.clone())
-            .max_decoding_message_size(MAX_FRAME_BYTES)
-            .max_encoding_message_size(MAX_FRAME_BYTES)
+        with_frame_limits!(RaftClient::new(self.over(&self.bulk)))
     }
 
     /// Cancelled when the member was removed. These connections must not be used any more.
@@ -379,35 +385,32 @@ impl Peer {
     }
 
     pub fn reports(&self) -> ReportsClient<PeerChannel> {
-        ReportsClient::with_interceptor(self.control.clone(), self.identity.clone())
+        ReportsClient::new(self.over(&self.control))
     }
 
     pub fn membership(&self) -> MembershipClient<PeerChannel> {
-        MembershipClient::with_interceptor(self.control.clone(), self.identity.clone())
+        MembershipClient::new(self.over(&self.control))
     }
 
     pub fn queue(&self) -> QueueClient<PeerChannel> {
-        QueueClient::with_interceptor(self.control.clone(), self.identity.clone())
-            .max_decoding_message_size(MAX_FRAME_BYTES)
-            .max_encoding_message_size(MAX_FRAME_BYTES)
+        with_frame_limits!(QueueClient::new(self.over(&self.control)))
     }
 
     pub fn sessions(&self) -> SessionsClient<PeerChannel> {
-        SessionsClient::with_interceptor(self.sessions.clone(), self.identity.clone())
-            .max_decoding_message_size(MAX_FRAME_BYTES)
-            .max_encoding_message_size(MAX_FRAME_BYTES)
+        with_frame_limits!(SessionsClient::new(self.over(&self.sessions)))
     }
 
     /// For proposals.
     pub fn forward_bulk(&self) -> ForwardClient<PeerChannel> {
-        ForwardClient::with_interceptor(self.bulk.clone(), self.identity.clone())
-            .max_encoding_message_size(MAX_FRAME_BYTES)
+        ForwardClient::new(self.over(&self.bulk)).max_encoding_message_size(MAX_FRAME_BYTES)
     }
 
     pub fn forward(&self) -> ForwardClient<PeerChannel> {
-        ForwardClient::with_interceptor(self.control.clone(), self.identity.clone())
-            .max_decoding_message_size(MAX_FRAME_BYTES)
-            .max_encoding_message_size(MAX_FRAME_BYTES)
+        with_frame_limits!(ForwardClient::new(self.over(&self.control)))
+    }
+
+    fn over(&self, channel: &Outgoing<Channel>) -> PeerChannel {
+        InterceptedService::new(channel.clone(), self.identity.clone())
     }
 }
 
@@ -424,6 +427,12 @@ pub fn io_error(status: &Status) -> Option<&io::Error> {
         source = error.source();
     }
     None
+}
+
+/// The innermost cause of a failed call: tonic's own message says only "transport error".
+pub fn root_cause(status: &Status) -> String {
+    let causes = std::iter::successors(status.source(), |error| (*error).source());
+    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
 /// Whether the connection was refused, because no process listens at the address.

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use holdfast_base::sync::locked;
@@ -59,7 +59,7 @@ pub struct OutgoingSnapshot {
 impl LogRetention {
     /// Keeps the entries after a snapshot whose last entry is `index`.
     pub fn begin_snapshot(self: &Arc<Self>, index: u64) -> OutgoingSnapshot {
-        let mut snapshots = self.snapshots();
+        let mut snapshots = locked(&self.snapshots);
         snapshots.started += 1;
         let number = snapshots.started;
         snapshots.needed.insert(number, Snapshot { index, delivered: None });
@@ -68,7 +68,7 @@ impl LogRetention {
 
     /// The last entry of the oldest snapshot whose receiver needs the entries after it.
     pub fn oldest_snapshot(&self) -> Option<u64> {
-        let mut snapshots = self.snapshots();
+        let mut snapshots = locked(&self.snapshots);
         let is_needed = |snapshot: &Snapshot| {
             snapshot.delivered.is_none_or(|delivered| delivered.elapsed() < CATCH_UP_GRACE)
         };
@@ -78,17 +78,13 @@ impl LogRetention {
 
     /// Stops keeping the entries up to `index` for other members.
     pub fn release(&self, index: u64) {
-        self.snapshots().needed.retain(|_, snapshot| snapshot.index >= index);
+        locked(&self.snapshots).needed.retain(|_, snapshot| snapshot.index >= index);
         self.released.fetch_max(index, Ordering::Relaxed);
     }
 
     /// Whether a follower whose last entry is `index` needs entries that are no longer kept.
     pub fn lacks_released_entries(&self, index: u64) -> bool {
         index < self.released.load(Ordering::Relaxed)
-    }
-
-    fn snapshots(&self) -> MutexGuard<'_, Snapshots> {
-        locked(&self.snapshots)
     }
 }
 
@@ -100,7 +96,7 @@ impl OutgoingSnapshot {
 
     /// Whether the entries after the snapshot are no longer kept.
     pub fn is_released(&self) -> bool {
-        !self.retention.snapshots().needed.contains_key(&self.number)
+        !locked(&self.retention.snapshots).needed.contains_key(&self.number)
     }
 
     /// The receiver has installed the snapshot, and will ask for the entries after it.
@@ -111,7 +107,7 @@ impl OutgoingSnapshot {
 
 impl Drop for OutgoingSnapshot {
     fn drop(&mut self) {
-        let mut snapshots = self.retention.snapshots();
+        let mut snapshots = locked(&self.retention.snapshots);
         // openraft tries again and again to send a snapshot to a member that is down. The log must not grow
         // all that time.
         if !self.delivered {

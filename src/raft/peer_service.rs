@@ -101,10 +101,7 @@ pub struct AppendAdmission {
 impl AppendAdmission {
     /// A full disk refuses every call. Its votes and its answers to heartbeats would keep a leader that commits nothing.
     fn check_space(&self) -> Result<(), Status> {
-        if !(self.has_disk_space)() {
-            return Err(Status::unavailable(DISK_FULL));
-        }
-        Ok(())
+        (self.has_disk_space)().ok_or_else(|| Status::unavailable(DISK_FULL))
     }
 
     /// Accepts an append with `bytes` of entries, or refuses it.

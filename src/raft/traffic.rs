@@ -94,14 +94,8 @@ impl PeerTraffic {
 /// Counts the calls to one peer.
 #[derive(Clone)]
 pub struct Outgoing<S> {
-    service: S,
-    traffic: Arc<PeerTraffic>,
-}
-
-impl<S> Outgoing<S> {
-    pub fn new(service: S, traffic: Arc<PeerTraffic>) -> Outgoing<S> {
-        Outgoing { service, traffic }
-    }
+    pub service: S,
+    pub traffic: Arc<PeerTraffic>,
 }
 
 impl<S> Service<Request<Body>> for Outgoing<S>
@@ -137,14 +131,8 @@ where
 /// Counts the calls from peers, and reports their progress for [receipts](super::receipts).
 #[derive(Clone)]
 pub struct Incoming<S> {
-    service: S,
-    traffic: Arc<Traffic>,
-}
-
-impl<S> Incoming<S> {
-    pub fn new(service: S, traffic: Arc<Traffic>) -> Incoming<S> {
-        Incoming { service, traffic }
-    }
+    pub service: S,
+    pub traffic: Arc<Traffic>,
 }
 
 impl<S: NamedService> NamedService for Incoming<S> {
@@ -203,8 +191,8 @@ mod tests {
     #[tokio::test]
     async fn both_sides_of_a_call_count_requests_and_answers() {
         let (here, there) = (Traffic::default(), Arc::new(Traffic::default()));
-        let served = Incoming::new(tower::service_fn(answer), there.clone());
-        let mut channel = Outgoing::new(served, here.for_peer(MemberId(2)));
+        let served = Incoming { service: tower::service_fn(answer), traffic: there.clone() };
+        let mut channel = Outgoing { service: served, traffic: here.for_peer(MemberId(2)) };
         let request = Request::builder().header(links::ORIGIN_KEY, "1");
         let response = channel.call(request.body(body("sixsix")).unwrap()).await.unwrap();
         read(response.into_body()).await;
@@ -220,7 +208,7 @@ mod tests {
         let traffic = Traffic::default().for_peer(MemberId(2));
         let refused =
             tower::service_fn(|_: Request<Body>| async { Err::<Response<Body>, _>("no") });
-        let mut channel = Outgoing::new(refused, traffic.clone());
+        let mut channel = Outgoing { service: refused, traffic: traffic.clone() };
         channel.call(Request::new(body("x"))).await.unwrap_err();
         assert_eq!(traffic.sent_failures.get(), 1);
     }

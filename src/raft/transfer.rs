@@ -20,7 +20,7 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -287,12 +287,8 @@ async fn with_deadline<T>(
     deadline: Duration,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    match tokio::time::timeout(deadline, call).await {
-        Ok(result) => result,
-        Err(_) => {
-            Err(Status::deadline_exceeded("the other side of the snapshot transfer is silent"))
-        }
-    }
+    let silent = |_| Status::deadline_exceeded("the other side of the snapshot transfer is silent");
+    tokio::time::timeout(deadline, call).await.map_err(silent)?
 }
 
 /// The next message from the other side.
@@ -324,16 +320,12 @@ pub struct SnapshotReceiver {
 struct FullPause(Mutex<Option<(Instant, Duration)>>);
 
 impl FullPause {
-    fn last(&self) -> MutexGuard<'_, Option<(Instant, Duration)>> {
-        locked(&self.0)
-    }
-
     fn is_running(&self) -> bool {
-        self.last().is_some_and(|(began_at, length)| began_at.elapsed() < length)
+        locked(&self.0).is_some_and(|(began_at, length)| began_at.elapsed() < length)
     }
 
     fn begin(&self) {
-        let mut last = self.last();
+        let mut last = locked(&self.0);
         let length = last.map_or(FIRST_FULL_PAUSE, |(_, length)| MAX_FULL_PAUSE.min(2 * length));
         *last = Some((Instant::now(), length));
         tracing::error!(
@@ -491,7 +483,7 @@ impl IncomingSnapshot {
             Ok(StagedSnapshot::new(state, simulated))
         });
         let snapshot = SnapshotData::StagedState(staged.await?);
-        self.full_pause.last().take();
+        locked(&self.full_pause.0).take();
         Ok(SnapshotOf { meta: self.meta.clone(), snapshot })
     }
 

@@ -88,7 +88,7 @@ pub fn read_chunk(
         Err(other) => unreachable!("revision {} is not in the future, yet: {other}", next.main),
     };
     assert!(changes.next > next, "a chunk from {next:?} ends at {:?}", changes.next);
-    let (filter, previous_len) = (watcher.filter(), events.len());
+    let (filter, previous_len) = (&watcher.filter, events.len());
     events.extend(changes.events.iter().filter_map(|event| filter.apply(event)));
     size.adapt(events[previous_len..].iter().map(event_bytes).sum());
     let next = cut(&mut events, previous_len).unwrap_or(changes.next);

@@ -288,7 +288,7 @@ impl OfferSummary {
         self.watchers += 1;
         match result {
             OfferResult::Done => {}
-            OfferResult::Deferred => self.deferred.push(Arc::downgrade(watcher.mailbox())),
+            OfferResult::Deferred => self.deferred.push(Arc::downgrade(&watcher.mailbox)),
             OfferResult::Full => self.full.push(watcher.clone()),
         }
     }

@@ -266,7 +266,7 @@ impl WatchStream {
 
     /// Serves a watcher from the ready list: delivers its queued events, or a chunk of the history.
     fn serve(&mut self, watcher: &Arc<Watcher>) -> Option<Delivery> {
-        let id = watcher.id();
+        let id = watcher.id;
         let (queued, mode) = watcher.take();
         match mode {
             Mode::Ended => None,
@@ -343,7 +343,7 @@ impl WatchStream {
             let revision = self.hub.published();
             let state = watcher.state();
             if state.mode == Mode::Live && state.quiet && !state.has_queued_events() {
-                return Some(Delivery::Progress { id: Some(watcher.id()), revision });
+                return Some(Delivery::Progress { id: Some(watcher.id), revision });
             }
         }
         None

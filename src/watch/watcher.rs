@@ -43,10 +43,10 @@ pub fn event_bytes(event: &Event) -> usize {
 }
 
 pub struct Watcher {
-    id: i64,
+    pub id: i64,
     serial: u64,
-    filter: EventFilter,
-    mailbox: Arc<Mailbox>,
+    pub filter: EventFilter,
+    pub mailbox: Arc<Mailbox>,
     counters: Arc<Counters>,
     /// The index among the watchers of the same range. Protected by the hub's lock.
     slot: AtomicUsize,
@@ -118,25 +118,13 @@ impl Watcher {
         Arc::new(Watcher { id, serial, filter, mailbox, counters, slot, state: Mutex::new(state) })
     }
 
-    pub fn id(&self) -> i64 {
-        self.id
-    }
-
     /// A number that increases with each watcher of the hub.
     pub fn serial(&self) -> u64 {
         self.serial
     }
 
-    pub fn mailbox(&self) -> &Arc<Mailbox> {
-        &self.mailbox
-    }
-
     pub fn range(&self) -> &KeyRange {
         &self.filter.range
-    }
-
-    pub fn filter(&self) -> &EventFilter {
-        &self.filter
     }
 
     pub fn slot(&self) -> usize {

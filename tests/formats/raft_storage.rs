@@ -36,9 +36,7 @@ impl StoreBuilder<Raft, LogStore, Applier, TempDir> for Builder {
             ApplyTiming {
                 clock: Arc::new(SystemClock::new()),
                 slow_after: Duration::from_secs(1),
-                slow: Arc::default(),
-                times: Arc::default(),
-                installing: Arc::default(),
+                meters: Arc::default(),
             },
         );
         Ok((directory, log, applier))

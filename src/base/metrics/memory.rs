@@ -60,10 +60,8 @@ pub fn use_huge_pages(wanted: bool) {
 }
 
 fn limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
-    let machine = read("/proc/meminfo").and_then(|text| {
-        let kib = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-        Some(kib.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
-    });
+    let number = |path, name| word_after(&read(path)?, name)?.parse::<u64>().ok();
+    let machine = number("/proc/meminfo", "MemTotal:").map(|kib| kib * 1024);
     let own = read("/proc/self/cgroup").unwrap_or_default();
     let cgroup_limits = own.lines().flat_map(|line| {
         // ID:CONTROLLERS:PATH; version 2 names no controllers.
@@ -83,10 +81,7 @@ fn limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
         // The content is not a number if the group has no limit.
         limits.filter_map(|text| text.trim().parse().ok()).collect::<Vec<u64>>()
     });
-    let data = read("/proc/self/limits").and_then(|text| {
-        let limits = text.lines().find_map(|line| line.strip_prefix("Max data size"))?;
-        limits.split_whitespace().next()?.parse().ok()
-    });
+    let data = number("/proc/self/limits", "Max data size");
     cgroup_limits.chain(machine).chain(data).min()
 }
 

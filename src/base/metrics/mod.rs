@@ -46,22 +46,14 @@ pub struct Gauge(AtomicU64);
 
 impl Gauge {
     /// Increases the gauge until the result is dropped.
-    pub fn enter(&self) -> GaugeGuard<'_> {
+    #[must_use]
+    pub fn enter(&self) -> impl Send {
         self.0.fetch_add(1, Ordering::Relaxed);
-        GaugeGuard(self)
+        std::mem::DropGuard::new(&self.0, |count| _ = count.fetch_sub(1, Ordering::Relaxed))
     }
 
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
-    }
-}
-
-#[must_use]
-pub struct GaugeGuard<'a>(&'a Gauge);
-
-impl Drop for GaugeGuard<'_> {
-    fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -93,6 +85,13 @@ impl Buckets {
 /// A histogram of durations.
 #[derive(Debug)]
 pub struct Histogram(prometheus::Histogram);
+
+impl Default for Histogram {
+    /// Has the buckets [`Buckets::DISK`].
+    fn default() -> Histogram {
+        Histogram::new(Buckets::DISK)
+    }
+}
 
 impl Histogram {
     pub fn new(buckets: Buckets) -> Histogram {

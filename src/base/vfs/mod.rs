@@ -23,6 +23,7 @@ mod read_only;
 mod work;
 
 use std::fmt::Debug;
+use std::fs::TryLockError;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
@@ -262,11 +263,7 @@ impl Vfs for RealVfs {
             .write(true)
             .mode(private::FILE_MODE)
             .open(path)?;
-        match file.try_lock() {
-            Ok(()) => Ok(Some(Box::new(OsLock { _file: file }))),
-            Err(fs::TryLockError::WouldBlock) => Ok(None),
-            Err(fs::TryLockError::Error(error)) => Err(error),
-        }
+        held_lock(file.try_lock(), file)
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
@@ -280,12 +277,16 @@ impl Vfs for RealVfs {
 }
 
 /// A file lock that is released by closing the file.
-#[derive(Debug)]
-struct OsLock {
-    _file: File,
-}
+impl Lock for File {}
 
-impl Lock for OsLock {}
+/// Returns `None` if another process has the lock.
+fn held_lock(tried: Result<(), TryLockError>, file: File) -> io::Result<Option<Box<dyn Lock>>> {
+    match tried {
+        Ok(()) => Ok(Some(Box::new(file))),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
 
 #[derive(Debug)]
 struct OsFile(File, RealVfs);

@@ -1,11 +1,11 @@
 //! The real file system for a reader, which must also work on a read-only disk and with the files of another user.
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Lock, OsFile, OsLock, OsVfs, Vfs, VfsFile};
+use super::{Lock, OsFile, OsVfs, Vfs, VfsFile, held_lock};
 
 /// Opens files only for reading, and refuses each change with `ReadOnlyFilesystem`. It may create the file of a lock.
 #[derive(Debug, Clone, Copy, Default)]
@@ -68,11 +68,7 @@ impl Vfs for ReadOnlyVfs {
             result => result?,
         };
         // NFS grants only a shared lock on a file that is not open for writing.
-        match file.try_lock_shared() {
-            Ok(()) => Ok(Some(Box::new(OsLock { _file: file }))),
-            Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(error)) => Err(error),
-        }
+        held_lock(file.try_lock_shared(), file)
     }
 
     fn free_bytes(&self, _: &Path) -> io::Result<u64> {

@@ -29,16 +29,15 @@ pub fn alarm(request: &pb::AlarmRequest) -> Result<AlarmOperation, Status> {
         Err(_) => return Err(status::unknown_alarm(request.alarm)),
     };
     let alarm = kind.map(|kind| Alarm { member: MemberId(request.member_id), kind });
+    let change = |action: fn(Alarm) -> AlarmAction| {
+        alarm.map_or(AlarmOperation::Nothing, |alarm| AlarmOperation::Change(action(alarm)))
+    };
     match WireAction::try_from(request.action) {
         Ok(WireAction::Get) => Ok(AlarmOperation::List(kind.map(AlarmKind::name))),
-        Ok(WireAction::Activate) => Ok(to_operation(alarm.map(AlarmAction::Raise))),
-        Ok(WireAction::Deactivate) => Ok(to_operation(alarm.map(AlarmAction::Clear))),
+        Ok(WireAction::Activate) => Ok(change(AlarmAction::Raise)),
+        Ok(WireAction::Deactivate) => Ok(change(AlarmAction::Clear)),
         Err(_) => Err(status::unknown_alarm_action(request.action)),
     }
-}
-
-fn to_operation(action: Option<AlarmAction>) -> AlarmOperation {
-    action.map_or(AlarmOperation::Nothing, AlarmOperation::Change)
 }
 
 pub fn alarm_response(

@@ -17,5 +17,6 @@ pub use reply::{
     range_response, range_stream_response, txn_response,
 };
 pub use request::{
-    check_size, delete_range, is_serializable, lease_ttl_seconds, put, range, range_stream, txn,
+    check_size, delete_range, is_serializable, lease_ttl_seconds, owned_range, put, range,
+    range_stream, txn,
 };

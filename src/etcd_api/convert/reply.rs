@@ -26,16 +26,9 @@ pub fn key_value(record: &Record) -> KeyValue {
     }
 }
 
-fn key_values(records: &[Record]) -> Vec<KeyValue> {
-    records.iter().map(key_value).collect()
-}
-
 fn pairs(records: &[Record], keys_only: bool) -> Vec<KeyValue> {
-    if keys_only {
-        let key = |record: &Record| KeyValue { value: Bytes::new(), ..key_value(record) };
-        return records.iter().map(key).collect();
-    }
-    key_values(records)
+    let key = |record: &Record| KeyValue { value: Bytes::new(), ..key_value(record) };
+    records.iter().map(|it| if keys_only { key(it) } else { key_value(it) }).collect()
 }
 
 pub fn range_response(reply: &RangeReply, header: pb::ResponseHeader) -> pb::RangeResponse {
@@ -71,7 +64,7 @@ pub fn delete_range_response(
     pb::DeleteRangeResponse {
         header: Some(header),
         deleted: reply.deleted,
-        prev_kvs: key_values(&reply.prev),
+        prev_kvs: pairs(&reply.prev, false),
     }
 }
 
@@ -110,23 +103,13 @@ pub fn lease_time_to_live_response(
     info: Option<LeaseInfo>,
     header: pb::ResponseHeader,
 ) -> pb::LeaseTimeToLiveResponse {
-    let header = Some(header);
-    match info {
-        Some(info) => pb::LeaseTimeToLiveResponse {
-            header,
-            id,
-            ttl: info.remaining.as_secs().try_into().unwrap_or(i64::MAX),
-            granted_ttl: info.granted_ttl_seconds,
-            keys: info.keys,
-        },
-        None => pb::LeaseTimeToLiveResponse {
-            header,
-            id,
-            ttl: MISSING_LEASE_TTL,
-            granted_ttl: 0,
-            keys: Vec::new(),
-        },
-    }
+    let (ttl, granted_ttl, keys) = match info {
+        Some(LeaseInfo { granted_ttl_seconds, remaining, keys }) => {
+            (remaining.as_secs().try_into().unwrap_or(i64::MAX), granted_ttl_seconds, keys)
+        }
+        None => (MISSING_LEASE_TTL, 0, Vec::new()),
+    };
+    pb::LeaseTimeToLiveResponse { header: Some(header), id, ttl, granted_ttl, keys }
 }
 
 pub fn members(members: Vec<Member>) -> Vec<pb::Member> {

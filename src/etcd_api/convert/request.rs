@@ -5,6 +5,7 @@ use bytes::Bytes;
 use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_grpc::status::Refusal;
 use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_messages::pb::etcdserverpb::compare::CompareTarget as Target;
 use holdfast_messages::pb::etcdserverpb::compare::{self, TargetUnion};
 use holdfast_messages::pb::etcdserverpb::range_request;
 use holdfast_messages::pb::etcdserverpb::request_op::Request;
@@ -25,7 +26,12 @@ const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
 
 /// Rejects a write whose request is larger than the cluster allows.
 pub fn check_size(request_bytes: usize, max_request_bytes: usize) -> Result<(), Refusal> {
-    if request_bytes > max_request_bytes { Err(Refusal::RequestTooLarge) } else { Ok(()) }
+    (request_bytes <= max_request_bytes).ok_or(Refusal::RequestTooLarge)
+}
+
+/// Copies the keys, so that a range that is kept for long does not keep the request's buffer alive.
+pub fn owned_range(key: &[u8], range_end: &[u8]) -> KeyRange {
+    KeyRange::from_wire(Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end))
 }
 
 /// Converts a range request. The caller handles `serializable`.
@@ -155,29 +161,18 @@ fn compare(request: pb::Compare) -> Result<Compare, Refusal> {
     };
     // Only the value that belongs to the target is used. If it is missing, the target is compared with zero or
     // the empty value.
-    let union = request.target_union;
-    let target = match compare::CompareTarget::try_from(request.target) {
-        Ok(compare::CompareTarget::Version) => CompareTarget::Version(match union {
-            Some(TargetUnion::Version(version)) => version,
-            _ => 0,
-        }),
-        Ok(compare::CompareTarget::Create) => CompareTarget::Create(match union {
-            Some(TargetUnion::CreateRevision(revision)) => revision,
-            _ => 0,
-        }),
-        Ok(compare::CompareTarget::Mod) => CompareTarget::Mod(match union {
-            Some(TargetUnion::ModRevision(revision)) => revision,
-            _ => 0,
-        }),
-        Ok(compare::CompareTarget::Value) => CompareTarget::Value(match union {
-            Some(TargetUnion::Value(value)) => value,
-            _ => Bytes::new(),
-        }),
-        Ok(compare::CompareTarget::Lease) => CompareTarget::Lease(match union {
-            Some(TargetUnion::Lease(lease)) => lease,
-            _ => 0,
-        }),
-        Err(_) => CompareTarget::Unknown,
+    let target = match (Target::try_from(request.target), request.target_union) {
+        (Ok(Target::Version), Some(TargetUnion::Version(it))) => CompareTarget::Version(it),
+        (Ok(Target::Version), _) => CompareTarget::Version(0),
+        (Ok(Target::Create), Some(TargetUnion::CreateRevision(it))) => CompareTarget::Create(it),
+        (Ok(Target::Create), _) => CompareTarget::Create(0),
+        (Ok(Target::Mod), Some(TargetUnion::ModRevision(it))) => CompareTarget::Mod(it),
+        (Ok(Target::Mod), _) => CompareTarget::Mod(0),
+        (Ok(Target::Value), Some(TargetUnion::Value(it))) => CompareTarget::Value(it),
+        (Ok(Target::Value), _) => CompareTarget::Value(Bytes::new()),
+        (Ok(Target::Lease), Some(TargetUnion::Lease(it))) => CompareTarget::Lease(it),
+        (Ok(Target::Lease), _) => CompareTarget::Lease(0),
+        (Err(_), _) => CompareTarget::Unknown,
     };
     Ok(Compare { range: KeyRange::from_wire(request.key, request.range_end), result, target })
 }

@@ -5,6 +5,7 @@
 //! everything queued since the last run is batched. While clients wait for their turns, it briefly waits for
 //! their proposals too. Forwarded proposals arrive already batched, and are appended directly in stream order.
 
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -65,7 +66,12 @@ impl Router {
 
     /// Appends the calls in the outbox. Runs as long as the member.
     pub async fn run_append(self: Arc<Self>) {
-        let _closing = CloseOnDrop(&self);
+        // Once this task has ended, the waiting calls and all later ones fail.
+        let _closing = DropGuard::new(&self, |router| {
+            let closed = OutboxState { calls: Vec::new(), is_closed: true };
+            let before = std::mem::replace(&mut *locked(&router.outbox.waiting), closed);
+            before.calls.iter().for_each(|call| router.calls.close(call.id));
+        });
         loop {
             self.outbox.filled.notified().await;
             self.replica.scheduler().gather(|| locked(&self.outbox.waiting).calls.len()).await;
@@ -119,19 +125,6 @@ fn group_length(entries: &[(u64, Bytes)]) -> usize {
         bytes <= ENTRY_BYTES && commands <= COMMANDS_PER_ENTRY
     };
     entries.iter().take_while(fits).count().max(1)
-}
-
-/// When dropped, closes the outbox and ends the calls in it.
-struct CloseOnDrop<'a>(&'a Router);
-
-impl Drop for CloseOnDrop<'_> {
-    fn drop(&mut self) {
-        let mut waiting = locked(&self.0.outbox.waiting);
-        waiting.is_closed = true;
-        let calls = std::mem::take(&mut waiting.calls);
-        drop(waiting);
-        calls.iter().for_each(|call| self.0.calls.close(call.id));
-    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //! - openraft refused it, as it does while it is not sure of its leadership.
 //! - It was sent over a stream that broke, and the barrier of a later stream was applied ([`super::forward`]).
 
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use foldhash::HashMap;
@@ -79,10 +79,6 @@ impl Inner {
 }
 
 impl Calls {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        locked(&self.inner)
-    }
-
     /// Opens call `id`. `sent`: how the caller sends it. `None` leaves that to [`Calls::send`].
     ///
     /// # Errors
@@ -122,7 +118,7 @@ impl Calls {
         only_term: Option<u64>,
     ) -> Result<AnswerReceiver, Failure> {
         let (answer, receiver) = oneshot::channel();
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         if inner.calls.len() >= MAX_CALLS || inner.bytes + payload.len() > MAX_BYTES {
             return Err(Failure::TooManyRequests);
         }
@@ -135,18 +131,18 @@ impl Calls {
 
     /// The number of open calls.
     pub fn count(&self) -> usize {
-        self.lock().calls.len()
+        locked(&self.inner).calls.len()
     }
 
     /// Removes call `id`. If its caller still waits, it receives [`Failure::Stopping`].
     pub fn close(&self, id: u64) {
-        self.lock().remove(id);
+        locked(&self.inner).remove(id);
     }
 
     /// Abandons call `id`, whose caller has stopped waiting. A call that was sent and holds a permit stays
     /// registered until its proposal is applied or lost. Any other is removed at once.
     pub fn abandon(&self, id: u64) {
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         let kept = inner.calls.get_mut(&id).filter(|it| it.sent.is_some() && it.permit.is_some());
         match kept {
             Some(call) => {
@@ -160,7 +156,7 @@ impl Calls {
 
     /// Answers call `id`, if it is still open.
     pub fn answer(&self, id: u64, answer: Answer) {
-        let call = self.lock().remove(id);
+        let call = locked(&self.inner).remove(id);
         if let Some(call) = call {
             // Fails if the caller has stopped waiting.
             let _ = call.answer.send(Ok(answer));
@@ -169,7 +165,7 @@ impl Calls {
 
     /// Marks call `id` as sent, and returns its payload. `None` if the call is closed or already sent.
     pub fn send(&self, id: u64, sent: Sent) -> Option<Bytes> {
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         let call = inner.calls.get_mut(&id)?;
         if call.sent.is_some() {
             return None;
@@ -186,7 +182,7 @@ impl Calls {
     /// Marks call `id` to be sent again, because the proposal that was sent as `sent` was certainly not appended. Has
     /// no effect if the call was sent again since.
     pub fn mark_unsent(&self, id: u64, sent: Sent) {
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         match inner.calls.get_mut(&id) {
             Some(call) if call.sent == Some(sent) && !call.is_abandoned => call.sent = None,
             Some(call) if call.sent == Some(sent) => drop(inner.remove(id)),
@@ -196,7 +192,7 @@ impl Calls {
 
     /// Marks calls to be sent again. `lost` returns whether a proposal that was sent this way can never be applied.
     pub fn mark_unsent_if(&self, lost: impl Fn(Sent) -> bool) {
-        self.lock().calls.retain(|_, call| {
+        locked(&self.inner).calls.retain(|_, call| {
             let is_lost = call.sent.is_some_and(&lost);
             if is_lost {
                 call.sent = None;
@@ -208,7 +204,7 @@ impl Calls {
 
     /// The calls that have to be sent, in the order in which they were opened.
     pub fn unsent(&self) -> Vec<u64> {
-        let inner = self.lock();
+        let inner = locked(&self.inner);
         let mut ids: Vec<u64> =
             inner.calls.iter().filter(|(_, call)| call.sent.is_none()).map(|(id, _)| *id).collect();
         ids.sort_unstable();
@@ -218,13 +214,13 @@ impl Calls {
     /// Whether any call was sent in `term` over a stream before `stream`.
     pub fn any_sent_before(&self, term: u64, stream: u64) -> bool {
         let before = |sent: Sent| sent.term == term && sent.stream != 0 && sent.stream < stream;
-        self.lock().calls.values().any(|call| call.sent.is_some_and(before))
+        locked(&self.inner).calls.values().any(|call| call.sent.is_some_and(before))
     }
 
     /// Fails all sent calls with [`Failure::Unknown`]. Called when a snapshot is installed, because it may
     /// cover their entries, whose outcomes are then never seen here.
     pub fn fail_sent(&self) {
-        let mut inner = self.lock();
+        let mut inner = locked(&self.inner);
         let mut ids: Vec<u64> =
             inner.calls.iter().filter(|(_, call)| call.sent.is_some()).map(|(id, _)| *id).collect();
         // The order of the table differs between processes, and a simulation must repeat.

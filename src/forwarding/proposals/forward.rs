@@ -78,21 +78,12 @@ impl ProposalStream {
 }
 
 /// Holds the stream to the present leader.
+#[derive(Default)]
 pub struct Forwarder {
     stream: watch::Sender<Option<ProposalStream>>,
 }
 
-impl Default for Forwarder {
-    fn default() -> Forwarder {
-        Forwarder::new()
-    }
-}
-
 impl Forwarder {
-    pub fn new() -> Forwarder {
-        Forwarder { stream: watch::Sender::new(None) }
-    }
-
     /// The stream to the leader of `term`, if it is open.
     pub fn stream(&self, term: u64) -> Option<ProposalStream> {
         self.stream.borrow().clone().filter(|stream| stream.term == term)
@@ -241,19 +232,14 @@ pub struct Streams {
     newest: Mutex<HashMap<MemberId, Arc<tokio::sync::Mutex<u64>>>>,
 }
 
-impl Streams {
-    fn for_member(&self, origin: MemberId) -> Arc<tokio::sync::Mutex<u64>> {
-        locked(&self.newest).entry(origin).or_default().clone()
-    }
-}
-
 impl Router {
     /// Serves a follower's stream of proposals. The response has receipts, and at last the reason why the stream has ended.
     pub async fn accept_stream(
         self: Arc<Self>,
         request: Request<Streaming<Frame>>,
     ) -> BoxStream<'static, Result<Frame, Status>> {
-        let newest = self.streams.for_member(links::origin_of(&request));
+        let newest =
+            locked(&self.streams.newest).entry(links::origin_of(&request)).or_default().clone();
         let number = {
             // Waits until the previous stream has finished its append, so that the barrier follows it.
             let mut newest = newest.lock().await;

@@ -85,7 +85,7 @@ impl Router {
             on_refused,
             refused,
             unsent: Notify::new(),
-            forwarder: forward::Forwarder::new(),
+            forwarder: Default::default(),
             streams: Default::default(),
             incarnation_proposal: Default::default(),
         }

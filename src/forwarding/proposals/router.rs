@@ -31,10 +31,7 @@ pub struct OpenCall<'a> {
 
 impl OpenCall<'_> {
     pub async fn answer(&mut self) -> Result<Answer, Failure> {
-        match (&mut self.receiver).await {
-            Ok(result) => result,
-            Err(_) => Err(Failure::Stopping),
-        }
+        (&mut self.receiver).await.unwrap_or(Err(Failure::Stopping))
     }
 }
 

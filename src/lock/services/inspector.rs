@@ -223,7 +223,7 @@ pub(crate) fn wire_past_place(
         waited_ms: whole_ms(wait_end.since(place.joined_at)),
         held_ms: whole_ms(place.ended_at.since(wait_end)),
         ended_at_ms: cluster_ms(place.ended_at),
-        ended_unix_ms: node.wall_clock.unix_ms(place.ended_at),
+        ended_unix_ms: node.unix_ms(place.ended_at),
         exit_code: exit_code.map(u32::from),
         end: end.into(),
         by: taker.by,

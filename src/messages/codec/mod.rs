@@ -80,11 +80,11 @@ where
 {
     type Encode = T;
     type Decode = U;
-    type Encoder = LeanEncoder<T>;
+    type Encoder = Self;
     type Decoder = ProstDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        LeanEncoder { messages: PhantomData }
+        Self::default()
     }
 
     fn decoder(&mut self) -> Self::Decoder {
@@ -93,12 +93,7 @@ where
 }
 
 /// Reserves the encoded length for each message.
-#[derive(Debug, Clone)]
-pub struct LeanEncoder<T> {
-    messages: PhantomData<T>,
-}
-
-impl<T: Message> Encoder for LeanEncoder<T> {
+impl<T: Message, U> Encoder for LeanCodec<T, U> {
     type Item = T;
     type Error = Status;
 

@@ -38,15 +38,10 @@ impl<T> Clone for Responses<T> {
 }
 
 /// An extension of a response, for clients that read only one message from each frame.
+#[derive(Clone)]
 pub struct SeparateFrames<T> {
     /// Messages have a frame each until this is true for one. Those after it may share frames.
     pub until: fn(&T) -> bool,
-}
-
-impl<T> Clone for SeparateFrames<T> {
-    fn clone(&self) -> SeparateFrames<T> {
-        SeparateFrames { until: self.until }
-    }
 }
 
 type Started<S> = Result<Response<S>, Status>;

@@ -6,12 +6,12 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::PublicEncryptingKey;
+use aws_lc_rs::signature::RsaParameters;
 use aws_lc_rs::signature::{
     self, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair as _, RsaEncoding,
     RsaKeyPair, UnparsedPublicKey, VerificationAlgorithm,
@@ -25,60 +25,51 @@ use tokio_rustls::rustls::pki_types::pem::{self, SectionKind};
 use x509_cert::certificate::Certificate;
 use x509_cert::der::{Decode as _, Encode as _};
 
-use holdfast_base::vfs::read_key_file;
-
+use self::Algorithm::{Ecdsa, Ed25519, Hmac, Rsa};
 use holdfast_base::sync::locked;
+use holdfast_base::vfs::read_key_file;
 
 /// How tokens are signed, by the names of RFC 7518.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Method {
-    Hs(Hash),
-    Rs(Hash),
-    Ps(Hash),
-    Es(Hash),
-    EdDsa,
-}
+pub struct Method(&'static str);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hash {
-    Sha256,
-    Sha384,
-    Sha512,
+#[derive(Clone, Copy)]
+enum Algorithm {
+    Hmac(&'static hmac::Algorithm),
+    Rsa(&'static dyn RsaEncoding, &'static RsaParameters),
+    /// With OpenSSL's name of the curve.
+    Ecdsa(&'static EcdsaSigningAlgorithm, &'static str),
+    Ed25519,
 }
 
 /// All methods, as the flag and the tokens name them.
-const METHODS: [(&str, Method); 13] = [
-    ("HS256", Method::Hs(Hash::Sha256)),
-    ("HS384", Method::Hs(Hash::Sha384)),
-    ("HS512", Method::Hs(Hash::Sha512)),
-    ("RS256", Method::Rs(Hash::Sha256)),
-    ("RS384", Method::Rs(Hash::Sha384)),
-    ("RS512", Method::Rs(Hash::Sha512)),
-    ("PS256", Method::Ps(Hash::Sha256)),
-    ("PS384", Method::Ps(Hash::Sha384)),
-    ("PS512", Method::Ps(Hash::Sha512)),
-    ("ES256", Method::Es(Hash::Sha256)),
-    ("ES384", Method::Es(Hash::Sha384)),
-    ("ES512", Method::Es(Hash::Sha512)),
-    ("EdDSA", Method::EdDsa),
+static METHODS: [(&str, Algorithm); 13] = [
+    ("HS256", Hmac(&hmac::HMAC_SHA256)),
+    ("HS384", Hmac(&hmac::HMAC_SHA384)),
+    ("HS512", Hmac(&hmac::HMAC_SHA512)),
+    ("RS256", Rsa(&signature::RSA_PKCS1_SHA256, &signature::RSA_PKCS1_2048_8192_SHA256)),
+    ("RS384", Rsa(&signature::RSA_PKCS1_SHA384, &signature::RSA_PKCS1_2048_8192_SHA384)),
+    ("RS512", Rsa(&signature::RSA_PKCS1_SHA512, &signature::RSA_PKCS1_2048_8192_SHA512)),
+    ("PS256", Rsa(&signature::RSA_PSS_SHA256, &signature::RSA_PSS_2048_8192_SHA256)),
+    ("PS384", Rsa(&signature::RSA_PSS_SHA384, &signature::RSA_PSS_2048_8192_SHA384)),
+    ("PS512", Rsa(&signature::RSA_PSS_SHA512, &signature::RSA_PSS_2048_8192_SHA512)),
+    ("ES256", Ecdsa(&signature::ECDSA_P256_SHA256_FIXED_SIGNING, "prime256v1")),
+    ("ES384", Ecdsa(&signature::ECDSA_P384_SHA384_FIXED_SIGNING, "secp384r1")),
+    ("ES512", Ecdsa(&signature::ECDSA_P521_SHA512_FIXED_SIGNING, "secp521r1")),
+    ("EdDSA", Ed25519),
 ];
 
-impl FromStr for Method {
-    type Err = ();
+impl Method {
+    pub fn named(text: &str) -> Option<Method> {
+        METHODS.iter().find(|(name, _)| *name == text).map(|(name, _)| Method(name))
+    }
 
-    fn from_str(text: &str) -> Result<Method, ()> {
-        METHODS.iter().find(|(name, _)| *name == text).map(|(_, method)| *method).ok_or(())
+    fn algorithm(self) -> Algorithm {
+        METHODS.iter().find(|(name, _)| *name == self.0).expect("it comes from that table").1
     }
 }
 
-impl fmt::Display for Method {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = METHODS.iter().find(|(_, method)| method == self).map(|(name, _)| *name);
-        f.write_str(name.expect("all methods have a name"))
-    }
-}
-
-/// The names of all methods, comma-separated.
+/// The names of all methods, for error messages.
 pub fn methods() -> String {
     METHODS.map(|(name, _)| name).join(", ")
 }
@@ -96,8 +87,8 @@ pub struct JwtOptions {
 impl JwtOptions {
     /// The option that the method requires and that is not set.
     pub fn missing_key(&self) -> Option<&'static str> {
-        match (self.method, &self.public_key, &self.private_key) {
-            (Method::Hs(_), _, None) => Some("priv-key"),
+        match (self.method.algorithm(), &self.public_key, &self.private_key) {
+            (Hmac(_), _, None) => Some("priv-key"),
             (_, None, None) => Some("pub-key or priv-key"),
             _ => None,
         }
@@ -109,8 +100,8 @@ impl JwtOptions {
 pub enum JwtError {
     #[error("--auth-token: {}: {source}", shown_path(path))]
     File { path: PathBuf, source: std::io::Error },
-    #[error("--auth-token: {} has no key for {method}: {hint}", path.display())]
-    Key { path: PathBuf, method: Method, hint: &'static str },
+    #[error("--auth-token: {} has no key for {}: {hint}", path.display(), method.0)]
+    Key { path: PathBuf, method: Method, hint: String },
     #[error("--auth-token: {} is not the public key of {}", public.display(), private.display())]
     Mismatch { public: PathBuf, private: PathBuf },
 }
@@ -180,17 +171,17 @@ impl Jwt {
     ///
     /// If a file is missing or has no key for the method, or the public and private keys do not match.
     pub fn load(options: &JwtOptions) -> Result<Jwt, JwtError> {
-        let key = match options.method {
-            Method::Hs(hash) => {
+        let key = match options.method.algorithm() {
+            Hmac(algorithm) => {
                 let path = options.private_key.as_deref().expect("checked with the flag");
                 let bytes = read(path)?;
                 if bytes.is_empty() {
                     let (path, method) = (path.to_owned(), options.method);
-                    return Err(JwtError::Key { path, method, hint: "it is empty" });
+                    return Err(JwtError::Key { path, method, hint: "it is empty".to_owned() });
                 }
-                Key::Shared(hmac::Key::new(hmac_algorithm(hash), &bytes))
+                Key::Shared(hmac::Key::new(*algorithm, &bytes))
             }
-            method => load_key_pair(method, options)?,
+            _ => load_key_pair(options)?,
         };
         let jwt = Jwt { options: options.clone(), key, verified: Default::default() };
         if let (Some(public), Some(private)) = (&options.public_key, &options.private_key)
@@ -223,7 +214,7 @@ impl Jwt {
             holdfast_old_password: is_old,
         };
         let claims = serde_json::to_vec(&claims).expect("strings and numbers are serializable");
-        let header = format!(r#"{{"alg":"{}","typ":"JWT"}}"#, self.options.method);
+        let header = format!(r#"{{"alg":"{}","typ":"JWT"}}"#, self.options.method.0);
         let signed =
             format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(claims));
         let signature = self.signature(signed.as_bytes())?;
@@ -250,7 +241,7 @@ impl Jwt {
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).ok();
         let header: Header = serde_json::from_slice(&decode(header)?).ok()?;
         // The header must not choose the algorithm.
-        if header.alg != self.options.method.to_string() || header.crit.is_some() {
+        if header.alg != self.options.method.0 || header.crit.is_some() {
             return None;
         }
         let hash = super::hash_token(token);
@@ -308,51 +299,43 @@ impl fmt::Debug for Jwt {
     }
 }
 
-fn hmac_algorithm(hash: Hash) -> hmac::Algorithm {
-    match hash {
-        Hash::Sha256 => hmac::HMAC_SHA256,
-        Hash::Sha384 => hmac::HMAC_SHA384,
-        Hash::Sha512 => hmac::HMAC_SHA512,
-    }
-}
-
-/// The verification algorithm of an asymmetric method.
-fn verification_algorithm(method: Method) -> &'static dyn VerificationAlgorithm {
-    match method {
-        Method::Rs(Hash::Sha256) => &signature::RSA_PKCS1_2048_8192_SHA256,
-        Method::Rs(Hash::Sha384) => &signature::RSA_PKCS1_2048_8192_SHA384,
-        Method::Rs(Hash::Sha512) => &signature::RSA_PKCS1_2048_8192_SHA512,
-        Method::Ps(Hash::Sha256) => &signature::RSA_PSS_2048_8192_SHA256,
-        Method::Ps(Hash::Sha384) => &signature::RSA_PSS_2048_8192_SHA384,
-        Method::Ps(Hash::Sha512) => &signature::RSA_PSS_2048_8192_SHA512,
-        Method::Es(Hash::Sha256) => &signature::ECDSA_P256_SHA256_FIXED,
-        Method::Es(Hash::Sha384) => &signature::ECDSA_P384_SHA384_FIXED,
-        Method::Es(Hash::Sha512) => &signature::ECDSA_P521_SHA512_FIXED,
-        Method::EdDsa => &signature::ED25519,
-        Method::Hs(_) => unreachable!("a shared key verifies by itself"),
-    }
-}
-
 fn read(path: &Path) -> Result<Vec<u8>, JwtError> {
     read_key_file(path).map_err(|source| JwtError::File { path: path.to_owned(), source })
 }
 
 /// Loads the keys of an asymmetric method.
-fn load_key_pair(method: Method, options: &JwtOptions) -> Result<Key, JwtError> {
-    let failed = |path: &Path, hint| JwtError::Key { path: path.to_owned(), method, hint };
+fn load_key_pair(options: &JwtOptions) -> Result<Key, JwtError> {
+    let (method, algorithm) = (options.method, options.method.algorithm());
+    let failed = |path: &Path, hint: &str| JwtError::Key {
+        path: path.to_owned(),
+        method,
+        hint: hint.to_owned(),
+    };
+    let (verification, how): (&'static dyn VerificationAlgorithm, String) = match algorithm {
+        Rsa(_, parameters) => {
+            (parameters, "of 2048 bits or more with `openssl genrsa 2048`".into())
+        }
+        Ecdsa(signing, curve) => {
+            (&**signing, format!("with `openssl ecparam -name {curve} -genkey -noout`"))
+        }
+        Ed25519 => (&signature::ED25519, "with `openssl genpkey -algorithm ed25519`".into()),
+        Hmac(_) => unreachable!("a shared key verifies by itself"),
+    };
+    let unfit = |path: &Path| failed(path, &format!("make one {how}"));
     let signing = match &options.private_key {
         None => None,
         Some(path) => {
-            let key = sections(&read(path)?).into_iter().find_map(|(kind, der)| match method {
-                Method::Rs(hash) => rsa(kind, &der, rsa_encodings(hash).0),
-                Method::Ps(hash) => rsa(kind, &der, rsa_encodings(hash).1),
-                Method::Es(hash) => ecdsa(&der, hash),
-                Method::EdDsa => {
+            let key = sections(&read(path)?).into_iter().find_map(|(kind, der)| match algorithm {
+                Rsa(encoding, _) => rsa(kind, &der, encoding),
+                Ecdsa(signing, _) => {
+                    EcdsaKeyPair::from_private_key_der(signing, &der).ok().map(SigningKey::Ecdsa)
+                }
+                Ed25519 => {
                     Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).ok().map(SigningKey::Ed25519)
                 }
-                Method::Hs(_) => None,
+                Hmac(_) => None,
             });
-            Some(key.ok_or_else(|| failed(path, private_hint(method)))?)
+            Some(key.ok_or_else(|| unfit(path))?)
         }
     };
     let public = match (&options.public_key, &signing) {
@@ -368,61 +351,25 @@ fn load_key_pair(method: Method, options: &JwtOptions) -> Result<Key, JwtError> 
                 _ => None,
             });
             let found = found.ok_or_else(|| failed(path, hint))?;
-            if !is_public_key_for(method, &found) {
-                return Err(failed(path, private_hint(method)));
-            }
-            found
+            // A key of another type or size would refuse every token.
+            let fits = match algorithm {
+                // Unlike a key for verification, this type checks the size when it is parsed.
+                Rsa(..) => PublicEncryptingKey::from_der(&found).is_ok(),
+                _ => UnparsedPublicKey::new(verification, &found).parse().is_ok(),
+            };
+            fits.then_some(found).ok_or_else(|| unfit(path))?
         }
         (None, Some(SigningKey::Rsa(pair, _))) => pair.public_key().as_ref().to_vec(),
         (None, Some(SigningKey::Ecdsa(pair))) => pair.public_key().as_ref().to_vec(),
         (None, Some(SigningKey::Ed25519(pair))) => pair.public_key().as_ref().to_vec(),
         (None, None) => unreachable!("the flag names at least one key"),
     };
-    Ok(Key::Pair {
-        signing,
-        public: UnparsedPublicKey::new(verification_algorithm(method), public),
-    })
-}
-
-/// Whether `key`, a SubjectPublicKeyInfo, has the type and size that `method` requires. Any other key would refuse
-/// every token.
-fn is_public_key_for(method: Method, key: &[u8]) -> bool {
-    match method {
-        // Unlike a key for verification, this type checks the size when it is parsed.
-        Method::Rs(_) | Method::Ps(_) => PublicEncryptingKey::from_der(key).is_ok(),
-        _ => UnparsedPublicKey::new(verification_algorithm(method), key).parse().is_ok(),
-    }
-}
-
-fn private_hint(method: Method) -> &'static str {
-    match method {
-        Method::Es(Hash::Sha256) => {
-            "make one with `openssl ecparam -name prime256v1 -genkey -noout`"
-        }
-        Method::Es(Hash::Sha384) => {
-            "make one with `openssl ecparam -name secp384r1 -genkey -noout`"
-        }
-        Method::Es(Hash::Sha512) => {
-            "make one with `openssl ecparam -name secp521r1 -genkey -noout`"
-        }
-        Method::EdDsa => "make one with `openssl genpkey -algorithm ed25519`",
-        Method::Rs(_) | Method::Ps(_) | Method::Hs(_) => {
-            "make one of 2048 bits or more with `openssl genrsa 2048`"
-        }
-    }
+    Ok(Key::Pair { signing, public: UnparsedPublicKey::new(verification, public) })
 }
 
 /// The sections of a PEM file, in order; empty if the file is not PEM.
 fn sections(mut text: &[u8]) -> Vec<(SectionKind, Vec<u8>)> {
     std::iter::from_fn(|| pem::from_buf(&mut text).ok().flatten()).collect()
-}
-
-fn rsa_encodings(hash: Hash) -> (&'static dyn RsaEncoding, &'static dyn RsaEncoding) {
-    match hash {
-        Hash::Sha256 => (&signature::RSA_PKCS1_SHA256, &signature::RSA_PSS_SHA256),
-        Hash::Sha384 => (&signature::RSA_PKCS1_SHA384, &signature::RSA_PSS_SHA384),
-        Hash::Sha512 => (&signature::RSA_PKCS1_SHA512, &signature::RSA_PSS_SHA512),
-    }
 }
 
 fn rsa(kind: SectionKind, der: &[u8], encoding: &'static dyn RsaEncoding) -> Option<SigningKey> {
@@ -432,15 +379,6 @@ fn rsa(kind: SectionKind, der: &[u8], encoding: &'static dyn RsaEncoding) -> Opt
         _ => return None,
     };
     Some(SigningKey::Rsa(Box::new(pair.ok()?), encoding))
-}
-
-fn ecdsa(der: &[u8], hash: Hash) -> Option<SigningKey> {
-    let algorithm: &'static EcdsaSigningAlgorithm = match hash {
-        Hash::Sha256 => &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
-        Hash::Sha384 => &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
-        Hash::Sha512 => &signature::ECDSA_P521_SHA512_FIXED_SIGNING,
-    };
-    EcdsaKeyPair::from_private_key_der(algorithm, der).ok().map(SigningKey::Ecdsa)
 }
 
 #[cfg(test)]
@@ -459,7 +397,7 @@ mod tests {
 
     fn options(method: &str, private: Option<&Path>, public: Option<&Path>) -> JwtOptions {
         JwtOptions {
-            method: method.parse().unwrap(),
+            method: Method::named(method).unwrap(),
             private_key: private.map(Path::to_owned),
             public_key: public.map(Path::to_owned),
             ttl: Duration::from_secs(300),

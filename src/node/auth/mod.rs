@@ -298,22 +298,13 @@ fn standing(auth: &Auth, name: &str) -> Standing {
 
 /// Logs users in, authenticates callers, and proposes commands in their name.
 pub struct Logins {
-    replica: Arc<Replica>,
-    reader: Arc<Reader>,
-    proposer: Arc<Proposer>,
-    state: Arc<AuthState>,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) reader: Arc<Reader>,
+    pub(crate) proposer: Arc<Proposer>,
+    pub(crate) state: Arc<AuthState>,
 }
 
 impl Logins {
-    pub fn new(
-        replica: Arc<Replica>,
-        reader: Arc<Reader>,
-        proposer: Arc<Proposer>,
-        state: Arc<AuthState>,
-    ) -> Logins {
-        Logins { replica, reader, proposer, state }
-    }
-
     /// Counts the current connection for the user of the session that it has attached. Returns whether that exists here.
     pub fn charge_user_of_session(&self, lease: LeaseId) -> bool {
         let Some(name) = self.session_user(lease) else { return false };
@@ -339,12 +330,6 @@ impl Logins {
     pub async fn caller(&self, credentials: Credentials<'_>) -> Result<Caller, Failure> {
         self.catch_up_with_token(credentials.token).await?;
         self.caller_now(credentials)
-    }
-
-    /// Waits until this member has applied the entry that `token` refers to, or has found that there is no such entry, or
-    /// cannot find out.
-    pub async fn await_token(&self, token: Option<&str>) {
-        _ = self.catch_up_with_token(token).await;
     }
 
     /// After an error of [`Reader::read_barrier`] the token may be valid, and another member may accept it.

@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::propose::Proposer;
+use crate::Node;
 use holdfast_base::sync::until_true;
-use holdfast_raft::replica::{Failure, Replica};
+use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{Command, Principal, Rejection};
 
 /// For long retention periods, the time between two compactions.
@@ -116,17 +116,7 @@ fn interval(retention: Duration) -> Duration {
     retention.min(MAX_INTERVAL)
 }
 
-/// Compacts the key history on a schedule.
-pub(crate) struct AutoCompactor {
-    replica: Arc<Replica>,
-    proposer: Arc<Proposer>,
-}
-
-impl AutoCompactor {
-    pub fn new(replica: Arc<Replica>, proposer: Arc<Proposer>) -> AutoCompactor {
-        AutoCompactor { replica, proposer }
-    }
-
+impl Node {
     /// Compacts according to the schedule while this member leads. Runs as long as the member.
     pub(crate) async fn run_auto_compaction(self: Arc<Self>, mode: AutoCompaction) {
         let mut schedule = Schedule::new(mode, self.replica.clock.monotonic());

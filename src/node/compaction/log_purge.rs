@@ -18,7 +18,6 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Compactor;
 use crate::Sizes;
-use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_base::mutant;
 use holdfast_raft::log_retention::LogRetention;
 use holdfast_raft::log_store::LogStore;
@@ -70,11 +69,7 @@ impl Compactor {
     ) {
         let mut reported = 0;
         loop {
-            tokio::time::sleep(time_to_aligned_tick(
-                self.replica.clock.as_ref(),
-                sizes.purge_interval,
-            ))
-            .await;
+            tokio::time::sleep(self.replica.time_to_tick(sizes.purge_interval)).await;
             // These fail only if the log has stopped, which `Faults` reports.
             let Ok(surplus) = store.surplus(sizes.log_segments_kept) else { return };
             let Ok(bytes) = store.size_bytes() else { return };

@@ -18,13 +18,7 @@ use holdfast_raft::replica::Replica;
 
 /// Compacts the key history and purges the log.
 pub struct Compactor {
-    replica: Arc<Replica>,
-    router: Arc<Router>,
-    memory: Arc<Memory>,
-}
-
-impl Compactor {
-    pub fn new(replica: Arc<Replica>, router: Arc<Router>, memory: Arc<Memory>) -> Compactor {
-        Compactor { replica, router, memory }
-    }
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) memory: Arc<Memory>,
 }

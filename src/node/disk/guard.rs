@@ -24,7 +24,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::leadership::Leadership;
 use crate::membership::service::Progress;
-use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
 use holdfast_base::types::{CHANGE, MemberId};
@@ -71,7 +70,7 @@ impl DiskGuard {
             self.update_service(is_left_behind);
             self.leadership.on_disk_check();
             tokio::select! {
-                () = sleep(time_to_aligned_tick(replica.clock.as_ref(), interval)) => {}
+                () = sleep(replica.time_to_tick(interval)) => {}
                 Ok(()) = space.changed() => {}
                 () = &mut falling_behind => is_left_behind = true,
                 () = until_true(&mut stopping) => return,

@@ -1,6 +1,5 @@
 //! Calls to members over new connections. Open ones survive a wrong URL, a new firewall rule and a bad certificate.
 
-use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use holdfast_base::sync::locked;
 use holdfast_base::types::ClusterId;
 use holdfast_raft::dial::Dial;
 use holdfast_raft::frame;
+use holdfast_raft::links::root_cause;
 use holdfast_raft::links::{Links, join_client};
 use holdfast_raft::replica::{Identity, Member};
 use holdfast_raft::types::PeerNode;
@@ -111,8 +111,7 @@ fn cause(status: &Status) -> String {
     if status.code() == Code::Unimplemented {
         return "this is not a peer port".to_owned();
     }
-    let causes = std::iter::successors(status.source(), |error| (*error).source());
-    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
+    root_cause(status)
 }
 
 /// The newest list of members that any of `urls` has for `cluster`. `None` if no member of it answers.

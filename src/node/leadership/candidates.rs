@@ -58,7 +58,7 @@ impl Leadership {
         is_wanted: &impl Fn(&Candidate) -> bool,
     ) -> Option<Candidate> {
         let rank = Rank::announced_in(&self.pinger.ping_for_metadata(id, node).await.ok()?);
-        let candidate = Candidate { id, rank, reluctance: self.reluctance.of(id) };
+        let candidate = Candidate { id, rank, reluctance: self.pinger.reluctance.of(id) };
         if rank == Some(Rank::Unfit) || !is_wanted(&candidate) {
             return None;
         }

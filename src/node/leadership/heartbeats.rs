@@ -12,7 +12,6 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Leadership;
 use super::resignation::Unanswered;
-use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_base::sync::until_true;
 
 /// The heartbeats of an idle leader per election timeout: the fewest that the flags allow, as in etcd. A follower that
@@ -60,7 +59,7 @@ impl Leadership {
             let is_acked = silence.is_none_or(|silence| silence < idle_interval * 3 / 2);
             pause = if index == last_index && is_acked { idle_interval } else { interval };
             last_index = index;
-            let planned = time_to_aligned_tick(self.replica.clock.as_ref(), pause);
+            let planned = self.replica.time_to_tick(pause);
             tokio::select! {
                 () = tokio::time::sleep(planned) => {}
                 () = until_true(&mut stopping) => return,

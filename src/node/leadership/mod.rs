@@ -27,7 +27,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
 use self::backlog::Backlog;
-use self::reluctance::Reluctance;
 use self::succession::RankHistory;
 use crate::membership::contacts::{Contacts, Pinger};
 use holdfast_raft::confirmations::Confirmations;
@@ -40,7 +39,6 @@ pub struct Leadership {
     pinger: Arc<Pinger>,
     contacts: Arc<Contacts>,
     confirmations: Arc<Confirmations>,
-    reluctance: Arc<Reluctance>,
     pub failover: Arc<FastFailover>,
     /// Locked while the membership is changed or a transfer begins, so that there is one at a time.
     change_lock: tokio::sync::Mutex<()>,
@@ -57,19 +55,15 @@ pub struct Leadership {
 
 impl Leadership {
     pub fn new(
-        replica: Arc<Replica>,
         pinger: Arc<Pinger>,
-        contacts: Arc<Contacts>,
         confirmations: Arc<Confirmations>,
-        reluctance: Arc<Reluctance>,
         failover: Arc<FastFailover>,
     ) -> Leadership {
         Leadership {
-            replica,
+            replica: pinger.replica.clone(),
+            contacts: pinger.contacts.clone(),
             pinger,
-            contacts,
             confirmations,
-            reluctance,
             failover,
             change_lock: Default::default(),
             commits_nothing: Default::default(),

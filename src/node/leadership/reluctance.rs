@@ -54,7 +54,7 @@ impl Reluctance {
 impl Leadership {
     /// The other voters that answer, and are less reluctant than this member.
     pub(super) fn keener_voters(&self) -> Vec<u64> {
-        let reluctance = &self.reluctance;
+        let reluctance = &self.pinger.reluctance;
         let voters = self.replica.other_voters().into_iter().map(|(id, _)| id);
         voters
             .filter(|id| {

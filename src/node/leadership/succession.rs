@@ -43,7 +43,7 @@ impl RankHistory {
 
 impl Leadership {
     fn rank(&self) -> Rank {
-        let by_disk = self.rank_if(self.reluctance.avoids_leading());
+        let by_disk = self.rank_if(self.pinger.reluctance.avoids_leading());
         if mutant::is("leader-behind-stays") {
             return by_disk;
         }
@@ -65,7 +65,8 @@ impl Leadership {
         let RankHistory { last, risen_at } = *locked(&self.ranks);
         let is_behind = last == Some(Rank::Behind);
         let is_settling = risen_at.is_some_and(|at| at.elapsed() < settling_time);
-        let by_disk = self.rank_if(is_behind || is_settling || self.reluctance.avoids_leading());
+        let by_disk =
+            self.rank_if(is_behind || is_settling || self.pinger.reluctance.avoids_leading());
         // The others count the disks that have room. No leader that can serve ranks below a low and reluctant member.
         if is_behind && by_disk.has_room() { Rank::Behind } else { by_disk }
     }

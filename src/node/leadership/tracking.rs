@@ -11,7 +11,6 @@ use tokio::sync::watch;
 
 use super::Leadership;
 use crate::membership::data_loss_check::Participation;
-use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_base::mutant;
 use holdfast_base::types::MemberId;
 use holdfast_raft::peer_service::LeaderContact;
@@ -145,7 +144,7 @@ impl Leadership {
             }
             if connected || was_connected || is_due {
                 let interval = timeout / CHECKS_PER_ELECTION_TIMEOUT;
-                let shared_tick = time_to_aligned_tick(self.replica.clock.as_ref(), timeout / 2);
+                let shared_tick = self.replica.time_to_tick(timeout / 2);
                 let pause = match silence {
                     Some(silence) if silence + shared_tick <= timer_off_period => shared_tick,
                     Some(silence) if is_stable => timer_off_period - silence,

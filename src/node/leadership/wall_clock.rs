@@ -4,10 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Node;
-use crate::propose::Proposer;
-use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_base::types::Timestamp;
-use holdfast_raft::replica::Replica;
 use holdfast_state_machine::{Command, Note};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -20,23 +17,11 @@ impl Node {
         self.upgrade.at_floor().await;
         let mut role = self.replica.watch_role();
         while role.wait_for(|role| role.leading.is_some()).await.is_ok() {
-            self.wall_clock.note_wall_clock().await;
+            self.note_wall_clock().await;
             // It shares this timer, so that an idle leader does not wake more often.
             self.logins.end_old_passwords().await;
-            tokio::time::sleep(time_to_aligned_tick(self.replica.clock.as_ref(), INTERVAL)).await;
+            tokio::time::sleep(self.replica.time_to_tick(INTERVAL)).await;
         }
-    }
-}
-
-/// Relates cluster time to the time of day.
-pub struct WallClock {
-    replica: Arc<Replica>,
-    proposer: Arc<Proposer>,
-}
-
-impl WallClock {
-    pub fn new(replica: Arc<Replica>, proposer: Arc<Proposer>) -> WallClock {
-        WallClock { replica, proposer }
     }
 
     /// Corrects the noted time of day, if this member leads and it is wrong.

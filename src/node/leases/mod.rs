@@ -32,33 +32,17 @@ pub struct LeaseInfo {
 
 /// Renews, expires and reads leases.
 pub struct Leases {
-    replica: Arc<Replica>,
-    reader: Arc<Reader>,
-    proposer: Arc<Proposer>,
-    renewals: renewal::Renewals,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) reader: Arc<Reader>,
+    pub(crate) proposer: Arc<Proposer>,
+    pub(crate) renewals: renewal::Renewals,
     /// Wakes the lessor, because a lease may end earlier than expected, or this member has become the leader.
-    lessor: Arc<Notify>,
+    pub(crate) lessor: Arc<Notify>,
     /// Held by the one scan of keys that takes several steps. Many at once would all end late, and fill the memory.
-    scan_turn: tokio::sync::Mutex<()>,
+    pub(crate) scan_turn: tokio::sync::Mutex<()>,
 }
 
 impl Leases {
-    pub fn new(
-        replica: Arc<Replica>,
-        reader: Arc<Reader>,
-        proposer: Arc<Proposer>,
-        lessor: Arc<Notify>,
-    ) -> Leases {
-        Leases {
-            replica,
-            reader,
-            proposer,
-            renewals: Default::default(),
-            lessor,
-            scan_turn: Default::default(),
-        }
-    }
-
     /// The TTL and the remaining time of lease `id`, with its keys if `keys` is true. `None` if it does not exist.
     pub async fn lease_info(&self, id: LeaseId, keys: bool) -> Result<Option<LeaseInfo>, Failure> {
         let point = self.reader.read_point().await?;

@@ -6,6 +6,7 @@
 //!
 //! The routine renewals of streams also wait for a tick of the [`Pace`] if they are many, or for a batch that starts before it.
 
+use std::mem::DropGuard;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -112,15 +113,6 @@ impl Renewals {
     }
 }
 
-/// When dropped, ends all waiting and later renewals with [`Failure::Stopping`].
-struct CloseOnDrop<'a>(&'a Renewals);
-
-impl Drop for CloseOnDrop<'_> {
-    fn drop(&mut self) {
-        *locked(&self.0.waiting) = None;
-    }
-}
-
 /// A renewal in flight. If it is dropped, the lease may still be renewed.
 pub struct Renewal(oneshot::Receiver<Result<Renewed, Failure>>);
 
@@ -190,7 +182,8 @@ impl Leases {
 
     /// Sends the waiting renewals in batches. Runs as long as the member.
     pub(crate) async fn run_lease_renewal(self: Arc<Self>) {
-        let _closing = CloseOnDrop(&self.renewals);
+        // Once this task has ended, the waiting renewals and all later ones fail.
+        let _closing = DropGuard::new(&self.renewals.waiting, |waiting| *locked(waiting) = None);
         let mut in_flight = FuturesUnordered::new();
         let mut overdue_at = Instant::now();
         loop {

@@ -148,7 +148,7 @@ pub async fn start(
     let faults = Faults {
         log: log.watch_fault(),
         state: writer.fault(),
-        divergence: node.divergence.watch_divergence(),
+        divergence: node.divergence.state.fault.subscribe(),
         participation: participation.clone(),
         lost_acked_entries: peer_service.lost_acked_entries.subscribe(),
         consistency: peer_service.consistency.watch_fault(),
@@ -215,16 +215,15 @@ async fn assemble(
     let timing = ApplyTiming {
         clock: platform.clock.clone(),
         slow_after: settings.slow_apply,
-        slow: meters.slow_applies.clone(),
-        times: meters.apply_times.clone(),
-        installing: meters.installing.clone(),
+        meters: meters.clone(),
     };
-    let applier =
+    let mut applier =
         Applier::new(machine.clone(), state, writer.clone(), home.clone(), observer, timing);
     let (for_snapshots, for_entries) = (memory.clone(), memory.clone());
     let fits_in_memory = Arc::new(move |bytes| bytes <= for_snapshots.decide().snapshot_bytes);
-    let applier = applier.with_memory_limit(MemoryLimit { fits_in_memory, restart });
-    let applier = applier.freeing_first_if(Box::new(move || for_entries.decide().frees_first));
+    applier.memory_limit = Some(MemoryLimit { fits_in_memory, restart });
+    applier.frees_first = Box::new(move || for_entries.decide().frees_first);
+    applier.log = Some(log.clone());
     let incarnation = shared.incarnation.clone();
     if incarnation.applied().is_none() {
         incarnation.read_log(&log, next_index).await.map_err(StartError::Log)?;
@@ -235,7 +234,7 @@ async fn assemble(
     let config = Arc::new(raft_config(settings, &identity)?);
     let confirmations = Arc::new(Confirmations::default());
     let consistency = Arc::new(ConsistencyCheck::new(me, log.clone()));
-    let log_retention = applier.log_retention();
+    let log_retention = applier.log_retention.clone();
     let network = NetworkFactory {
         links: links.clone(),
         confirmations: confirmations.clone(),
@@ -247,7 +246,6 @@ async fn assemble(
     // Without Raft state, another id than that of the flags comes from the cluster, which has replaced this founder.
     let has_raft_state = log.has_raft_state().map_err(StartError::Log)?;
     let joins = settings.joins || (!has_raft_state && me != settings.identity.member_id);
-    let applier = applier.with_log(log.clone());
     let raft = RaftHandle::new(me.0, config, network, log.with_stubs(), applier).await;
     let raft = raft.map_err(|error| match error {
         RaftError::Fatal(fatal) => StartError::from(fatal),
@@ -374,7 +372,7 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.leadership.clone().yield_to_better_members());
     tasks.spawn(node.hub().clone().run_deferred_wake_ups());
     if let Some(mode) = settings.auto_compaction {
-        tasks.spawn(node.auto_compactor.clone().run_auto_compaction(mode));
+        tasks.spawn(node.clone().run_auto_compaction(mode));
     }
     tasks.spawn(node.clone().run_wall_clock_notes());
     tasks.spawn(

@@ -4,19 +4,16 @@ use std::sync::Arc;
 
 use crate::auth::Logins;
 use crate::compaction::Compactor;
-use crate::compaction::auto::AutoCompactor;
 use crate::disk::DiskGuard;
 use crate::divergence::Divergence;
 use crate::drift::DriftCheck;
 use crate::leadership::Leadership;
 use crate::leadership::reluctance::Reluctance;
-use crate::leadership::wall_clock::WallClock;
 use crate::leases::Leases;
 use crate::membership::Members;
 use crate::membership::contacts::{Contacts, Pinger};
 use crate::membership::false_founder::Founding;
 use crate::memory::MemoryGuard;
-use crate::metrics::certificates::Certificates;
 use crate::metrics::last_backup::LastBackup;
 use crate::observer::Recipients;
 use crate::propose::Proposer;
@@ -54,7 +51,6 @@ impl Node {
         let Recipients { calls, auth, memory, lessor, .. } = recipients;
         let replica = Arc::new(replica);
         let contacts = Arc::new(Contacts::default());
-        let reluctance = Arc::new(Reluctance::new(settings));
 
         let reader = Arc::new(Reader::new(replica.clone(), confirmations.clone(), consistency));
         let write_limit = Arc::new(WriteLimit::new(replica.clone(), auth.applied.clone()));
@@ -67,70 +63,79 @@ impl Node {
             calls,
             first_call,
         ));
-        let compactor = Arc::new(Compactor::new(replica.clone(), router.clone(), memory.clone()));
-        let memory_guard = Arc::new(MemoryGuard::new(
-            replica.clone(),
-            reader.clone(),
-            router.clone(),
-            compactor.clone(),
-            contacts.clone(),
+        let compactor = Arc::new(Compactor {
+            replica: replica.clone(),
+            router: router.clone(),
+            memory: memory.clone(),
+        });
+        let memory_guard = Arc::new(MemoryGuard {
+            replica: replica.clone(),
+            reader: reader.clone(),
+            router: router.clone(),
+            compactor: compactor.clone(),
+            contacts: contacts.clone(),
+            client_budget: memory.new_client_budget(),
             memory,
-        ));
-        let proposer = Arc::new(Proposer::new(
-            replica.clone(),
-            router.clone(),
-            write_limit.clone(),
-            memory_guard.clone(),
-        ));
-
-        let auto_compactor = Arc::new(AutoCompactor::new(replica.clone(), proposer.clone()));
-        let logins =
-            Arc::new(Logins::new(replica.clone(), reader.clone(), proposer.clone(), auth.clone()));
-        let leases =
-            Arc::new(Leases::new(replica.clone(), reader.clone(), proposer.clone(), lessor));
-        let pinger = Arc::new(Pinger::new(
-            replica.clone(),
-            router.clone(),
-            contacts.clone(),
-            reluctance.clone(),
-            founding.clone(),
-        ));
-        let wall_clock = Arc::new(WallClock::new(replica.clone(), proposer.clone()));
-        let leadership = Arc::new(Leadership::new(
-            replica.clone(),
-            pinger.clone(),
-            contacts.clone(),
-            confirmations,
-            reluctance,
-            failover,
-        ));
-        let members = Arc::new(Members::new(
-            replica.clone(),
-            reader.clone(),
-            proposer.clone(),
-            pinger.clone(),
-            leadership.clone(),
-            settings.change_rules,
+            pressure: Default::default(),
+        });
+        let proposer = Arc::new(Proposer {
+            replica: replica.clone(),
+            router: router.clone(),
+            write_limit: write_limit.clone(),
+            memory_guard: memory_guard.clone(),
+            is_pause_over: false.into(),
+        });
+        let logins = Arc::new(Logins {
+            replica: replica.clone(),
+            reader: reader.clone(),
+            proposer: proposer.clone(),
+            state: auth.clone(),
+        });
+        let leases = Arc::new(Leases {
+            replica: replica.clone(),
+            reader: reader.clone(),
+            proposer: proposer.clone(),
+            renewals: Default::default(),
+            lessor,
+            scan_turn: Default::default(),
+        });
+        let pinger = Arc::new(Pinger {
+            replica: replica.clone(),
+            router: router.clone(),
+            contacts: contacts.clone(),
+            reluctance: Reluctance::new(settings),
+            founding: founding.clone(),
+        });
+        let leadership = Arc::new(Leadership::new(pinger.clone(), confirmations, failover));
+        let members = Arc::new(Members {
+            replica: replica.clone(),
+            reader: reader.clone(),
+            proposer: proposer.clone(),
+            contacts: contacts.clone(),
+            pinger: pinger.clone(),
+            leadership: leadership.clone(),
+            rules: settings.change_rules,
             founding,
-        ));
-        let upgrade = Arc::new(Upgrade::new(
-            replica.clone(),
-            proposer.clone(),
-            reader.clone(),
-            settings.holds_version,
-        ));
-        let divergence = Arc::new(Divergence::new(
-            replica.clone(),
-            proposer.clone(),
-            leadership.clone(),
-            contacts.clone(),
-            recipients.divergence,
-        ));
+            refused_promotions: Default::default(),
+        });
+        let upgrade = Arc::new(Upgrade {
+            replica: replica.clone(),
+            proposer: proposer.clone(),
+            reader: reader.clone(),
+            holds_version: settings.holds_version,
+        });
+        let divergence = Arc::new(Divergence {
+            replica: replica.clone(),
+            proposer: proposer.clone(),
+            leadership: leadership.clone(),
+            contacts: contacts.clone(),
+            state: recipients.divergence,
+        });
         let disk_guard = Arc::new(DiskGuard::new(replica.clone(), leadership.clone()));
         Node {
             drift: DriftCheck::new(replica.clone(), contacts, auth),
             intake: SessionIntake::new(replica.clone(), memory_guard.client_budget().clone()),
-            certificates: Certificates::default(),
+            certificates: Default::default(),
             last_backup,
             hub: recipients.hub,
             waiters: recipients.waiters,
@@ -144,11 +149,9 @@ impl Node {
             compactor,
             memory_guard,
             proposer,
-            auto_compactor,
             logins,
             leases,
             pinger,
-            wall_clock,
             leadership,
             members,
             upgrade,

@@ -9,7 +9,6 @@
 //! without room pings all others at once, and no ping from or to it is skipped.
 
 use std::collections::BTreeMap;
-use std::error::Error as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -22,13 +21,13 @@ use tonic::metadata::MetadataMap;
 use super::false_founder::Founding;
 use crate::leadership::rank::Rank;
 use crate::leadership::reluctance::Reluctance;
-use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_base::sync::{locked, until_true};
 use holdfast_base::types::{CHANGE, Incarnation, MemberId};
 use holdfast_forwarding::proposals::Router;
 use holdfast_raft::frame;
 use holdfast_raft::incarnation::other_incarnation;
 use holdfast_raft::links::is_removed_error;
+use holdfast_raft::links::root_cause;
 use holdfast_raft::replica::Replica;
 use holdfast_raft::types::PeerNode;
 
@@ -134,24 +133,14 @@ impl Contacts {
 
 /// Pings the other members, and records their answers in the [`Contacts`].
 pub struct Pinger {
-    pub(super) replica: Arc<Replica>,
-    router: Arc<Router>,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) router: Arc<Router>,
     pub contacts: Arc<Contacts>,
-    pub reluctance: Arc<Reluctance>,
-    pub(super) founding: Arc<Founding>,
+    pub reluctance: Reluctance,
+    pub(crate) founding: Arc<Founding>,
 }
 
 impl Pinger {
-    pub fn new(
-        replica: Arc<Replica>,
-        router: Arc<Router>,
-        contacts: Arc<Contacts>,
-        reluctance: Arc<Reluctance>,
-        founding: Arc<Founding>,
-    ) -> Pinger {
-        Pinger { replica, router, contacts, reluctance, founding }
-    }
-
     /// Pings the other members, round by round. Runs as long as the member.
     pub(crate) async fn run_contact_check(self: Arc<Self>) {
         let mut stopping = self.replica.stopping();
@@ -175,7 +164,7 @@ impl Pinger {
                 () => FOLLOWER_INTERVAL,
             };
             tokio::select! {
-                () = tokio::time::sleep(time_to_aligned_tick(self.replica.clock.as_ref(), interval)) => {}
+                () = tokio::time::sleep(self.replica.time_to_tick(interval)) => {}
                 () = lost => {}
                 Ok(()) = space.changed() => {}
                 () = until_true(&mut stopping) => return,
@@ -232,11 +221,7 @@ impl Pinger {
     }
 
     async fn ping_others(&self, is_pinged: impl Fn(MemberId) -> bool) {
-        let membership = {
-            let metrics = self.replica.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.clone()
-        };
+        let membership = self.replica.membership_in_log();
         let others = membership.nodes().filter(|(id, _)| **id != self.replica.identity.member_id.0);
         let others: Vec<(MemberId, &PeerNode)> =
             others.map(|(id, node)| (MemberId(*id), node)).collect();
@@ -269,7 +254,7 @@ impl Pinger {
                     member,
                     member_id = %id,
                     peer_urls = membership.membership().get_node(&id.0).map(|it| it.peer_urls.join(",")),
-                    reason = failure_text(status),
+                    reason = root_cause(status),
                     "a member does not answer"
                 ),
             }
@@ -323,12 +308,6 @@ impl Pinger {
 fn is_majority_low(ranks: &[Option<Rank>]) -> bool {
     let with_room = ranks.iter().flatten().filter(|rank| rank.has_room()).count();
     with_room <= ranks.len() / 2 && ranks.iter().flatten().any(|rank| rank.is_low())
-}
-
-/// Why a call failed. The message of a transport error does not say it.
-fn failure_text(status: &Status) -> String {
-    let causes = std::iter::successors(status.source(), |error| (*error).source());
-    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
 #[cfg(test)]

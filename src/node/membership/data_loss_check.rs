@@ -44,6 +44,7 @@ use holdfast_base::clock::Clock;
 use holdfast_base::mutant;
 use holdfast_base::types::MemberId;
 use holdfast_raft::frame;
+use holdfast_raft::links::root_cause;
 use holdfast_raft::links::{Links, io_error, is_other_cluster_error, is_removed_error};
 use holdfast_raft::peer_service::{RaftHandle, read_raft_state};
 use holdfast_raft::replica::Failure;
@@ -103,7 +104,7 @@ impl Absence {
             return Some(Absence::OtherCluster);
         }
         // Only local transport errors have a source.
-        let cause = status.source()?;
+        status.source()?;
         Some(match io_error(status).map(io::Error::kind) {
             Some(
                 kind @ (ErrorKind::ConnectionRefused
@@ -112,7 +113,7 @@ impl Absence {
                 | ErrorKind::NetworkUnreachable
                 | ErrorKind::AddrNotAvailable),
             ) => Absence::Down(kind),
-            _ => Absence::Failed(root_cause(cause).to_string()),
+            _ => Absence::Failed(root_cause(status)),
         })
     }
 }
@@ -125,14 +126,6 @@ impl fmt::Display for Absence {
             Absence::OtherCluster => f.write_str("a member of another cluster is at its address"),
         }
     }
-}
-
-/// The last error in the source chain of `error`.
-fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
-    while let Some(cause) = error.source() {
-        error = cause;
-    }
-    error
 }
 
 /// What prevents a founder without data from participating.

@@ -117,49 +117,21 @@ pub(super) enum Verdict {
     Stopping,
 }
 
-/// The result of one attempt to make a change.
-enum Attempt {
-    Retry,
-    Finished(Verdict),
-}
-
 /// Changes the membership, and answers founders and members that start.
 pub struct Members {
-    replica: Arc<Replica>,
-    reader: Arc<Reader>,
-    proposer: Arc<Proposer>,
-    contacts: Arc<Contacts>,
-    pinger: Arc<Pinger>,
-    leadership: Arc<Leadership>,
-    rules: ChangeRules,
-    founding: Arc<Founding>,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) reader: Arc<Reader>,
+    pub(crate) proposer: Arc<Proposer>,
+    pub(crate) contacts: Arc<Contacts>,
+    pub(crate) pinger: Arc<Pinger>,
+    pub(crate) leadership: Arc<Leadership>,
+    pub(crate) rules: ChangeRules,
+    pub(crate) founding: Arc<Founding>,
     /// The promotions that this member has refused as the leader, by reason.
-    refused_promotions: Mutex<Vec<(ChangeRefusal, u64)>>,
+    pub(crate) refused_promotions: Mutex<Vec<(ChangeRefusal, u64)>>,
 }
 
 impl Members {
-    pub fn new(
-        replica: Arc<Replica>,
-        reader: Arc<Reader>,
-        proposer: Arc<Proposer>,
-        pinger: Arc<Pinger>,
-        leadership: Arc<Leadership>,
-        rules: ChangeRules,
-        founding: Arc<Founding>,
-    ) -> Members {
-        Members {
-            replica,
-            reader,
-            proposer,
-            contacts: pinger.contacts.clone(),
-            pinger,
-            leadership,
-            rules,
-            founding,
-            refused_promotions: Mutex::default(),
-        }
-    }
-
     fn record_refused_promotion(&self, reason: ChangeRefusal) {
         let mut refused = locked(&self.refused_promotions);
         match refused.iter_mut().find(|(known, _)| *known == reason) {
@@ -266,7 +238,7 @@ impl Members {
             }
             self.pinger.ping_reachable(to_remove).await;
             loop {
-                if let Attempt::Finished(verdict) = self.attempt(change).await {
+                if let Some(verdict) = self.attempt(change).await {
                     return verdict;
                 }
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -285,89 +257,85 @@ impl Members {
         verdict
     }
 
-    async fn attempt(&self, change: &Change) -> Attempt {
+    /// Returns `None` if the change must be attempted again.
+    async fn attempt(&self, change: &Change) -> Option<Verdict> {
         if self.replica.role().leading.is_none() {
-            return Attempt::Finished(Verdict::NotLeading);
+            return Some(Verdict::NotLeading);
         }
-        let Some(membership) = self.committed_membership() else { return Attempt::Retry };
+        let membership = self.committed_membership()?;
         let new_id = self.new_id(change);
         if let Err(refusal) = self.check(change, new_id) {
-            return Attempt::Finished(Verdict::Refused(refusal));
+            return Some(Verdict::Refused(refusal));
         }
         let (id, proposal) = match change {
             Change::Add { peer_urls, learner } => {
-                let node = PeerNode::added(peer_urls.clone(), *learner);
-                (new_id, Proposal::Whole(Roster::from_membership(&membership).with(new_id, node)))
+                (new_id, Proposal::Add(PeerNode::added(peer_urls.clone(), *learner)))
             }
             Change::Remove { id } if *id == self.replica.identity.member_id => {
                 // A member must not lead after its removal, so the next leader removes it.
                 self.leadership.hand_over().await;
                 let leads = self.replica.role().leader == Some(*id);
-                return Attempt::Finished(if leads {
-                    Verdict::TimedOut
-                } else {
-                    Verdict::NotLeading
-                });
+                return Some(if leads { Verdict::TimedOut } else { Verdict::NotLeading });
             }
-            Change::Remove { id } => {
-                (*id, Proposal::Whole(Roster::from_membership(&membership).without(*id)))
-            }
-            Change::Promote { id } => {
-                (*id, Proposal::Whole(Roster::from_membership(&membership).with_voter(*id)))
-            }
+            Change::Remove { id } => (*id, Proposal::Remove),
+            Change::Promote { id } => (*id, Proposal::Promote),
             Change::Update { id, peer_urls } => {
                 let node = membership.membership().get_node(&id.0).cloned().unwrap_or_default();
-                let node = PeerNode { peer_urls: peer_urls.clone(), ..node };
-                (*id, Proposal::Node(*id, node))
+                (*id, Proposal::Update(PeerNode { peer_urls: peer_urls.clone(), ..node }))
             }
         };
-        match self.propose_members(&membership, proposal).await {
+        match self.propose_members(&membership, id, proposal).await {
             Ok(index) => {
                 let members = self.replica.members();
-                Attempt::Finished(Verdict::Done(Changed { index, id, members }))
+                Some(Verdict::Done(Changed { index, id, members }))
             }
-            Err(attempt) => attempt,
+            Err(verdict) => verdict,
         }
     }
 
     /// The membership, if openraft's newest one is committed and applied here.
     fn committed_membership(&self) -> Option<Membership> {
         let applied = self.replica.shared.membership.borrow().clone();
-        let metrics = self.replica.raft.server_metrics();
-        let effective = metrics.borrow_watched().membership_config.clone();
-        (effective.log_id() == applied.log_id()).then_some(applied)
+        (self.replica.membership_in_log().log_id() == applied.log_id()).then_some(applied)
     }
 
     /// Appends one entry if the membership is still `before`. Returns its index once it is applied here.
     async fn propose_members(
         &self,
         before: &Membership,
+        id: MemberId,
         proposal: Proposal,
-    ) -> Result<u64, Attempt> {
+    ) -> Result<u64, Option<Verdict>> {
         let unchanged =
             [Precondition::LastMembershipLogId { last_membership_log_id: *before.log_id() }];
-        let result = match proposal {
-            Proposal::Whole(members) => {
-                let nodes = members.nodes;
-                let Ok(membership) = openraft::Membership::new(vec![members.voters], nodes) else {
-                    return Err(Attempt::Finished(Verdict::Refused(
-                        ChangeRefusal::NotEnoughStarted,
-                    )));
-                };
-                let blank = openraft::EntryPayload::Blank;
-                self.replica.raft.append_membership(membership, blank, unchanged).await
+        let mut voters: BTreeSet<u64> = before.voter_ids().collect();
+        let mut nodes: BTreeMap<_, _> =
+            before.nodes().map(|(id, node)| (*id, node.clone())).collect();
+        match &proposal {
+            Proposal::Add(node) => _ = nodes.insert(id.0, node.clone()),
+            Proposal::Remove => {
+                nodes.remove(&id.0);
+                voters.remove(&id.0);
             }
-            Proposal::Node(id, node) => {
-                let change = ChangeMembers::SetNodes(BTreeMap::from([(id.0, node)]));
-                self.replica.raft.change_membership_if(change, true, unchanged).await
-            }
+            Proposal::Promote => _ = voters.insert(id.0),
+            Proposal::Update(_) => {}
+        }
+        let result = if let Proposal::Update(node) = proposal {
+            let change = ChangeMembers::SetNodes(BTreeMap::from([(id.0, node)]));
+            self.replica.raft.change_membership_if(change, true, unchanged).await
+        } else {
+            let Ok(membership) = openraft::Membership::new(vec![voters], nodes) else {
+                return Err(Some(Verdict::Refused(ChangeRefusal::NotEnoughStarted)));
+            };
+            let blank = openraft::EntryPayload::Blank;
+            self.replica.raft.append_membership(membership, blank, unchanged).await
         };
         match result {
             Ok(done) => {
                 // openraft answers after the entry is applied.
                 Ok(done.log_id.index)
             }
-            Err(RaftError::Fatal(_)) => Err(Attempt::Finished(Verdict::Stopping)),
+            Err(RaftError::Fatal(_)) => Err(Some(Verdict::Stopping)),
             Err(RaftError::APIError(error)) => Err(match error {
                 // Not appended, because the leadership is not confirmed, or another change is in progress.
                 ClientWriteError::ForwardToLeader(_)
@@ -375,12 +343,12 @@ impl Members {
                 | ClientWriteError::ChangeMembershipError(
                     ChangeMembershipError::InProgress(_)
                     | ChangeMembershipError::UncommittedLeaderLog(_),
-                ) => Attempt::Retry,
-                ClientWriteError::LogEntryDiscarded(_) => Attempt::Finished(Verdict::Unknown),
+                ) => None,
+                ClientWriteError::LogEntryDiscarded(_) => Some(Verdict::Unknown),
                 ClientWriteError::ChangeMembershipError(refused) => {
                     tracing::debug!(%refused);
                     tracing::error!("raft refuses a change of membership as invalid");
-                    Attempt::Finished(Verdict::Unknown)
+                    Some(Verdict::Unknown)
                 }
             }),
         }
@@ -468,11 +436,10 @@ impl Members {
             if let Some(id) = caught_up {
                 let _guard = self.leadership.lock_membership().await;
                 if let Some(before) = self.committed_membership() {
-                    let members = Roster::from_membership(&before).with_voter(MemberId(id));
+                    let member_id = MemberId(id);
                     // If this fails, the next round tries again.
-                    if self.propose_members(&before, Proposal::Whole(members)).await.is_ok() {
-                        let (member, member_id) =
-                            (self.replica.member_name(MemberId(id)), MemberId(id));
+                    if self.propose_members(&before, member_id, Proposal::Promote).await.is_ok() {
+                        let member = self.replica.member_name(member_id);
                         tracing::info!(member, %member_id, "an added member is a voter now");
                         continue;
                     }
@@ -489,38 +456,12 @@ impl Members {
     }
 }
 
-/// A change in openraft's terms.
+/// A change of one member in openraft's terms.
 enum Proposal {
-    Whole(Roster),
-    Node(MemberId, PeerNode),
-}
-
-struct Roster {
-    voters: BTreeSet<u64>,
-    nodes: BTreeMap<u64, PeerNode>,
-}
-
-impl Roster {
-    fn from_membership(membership: &Membership) -> Roster {
-        let nodes = membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
-        Roster { voters: membership.voter_ids().collect(), nodes }
-    }
-
-    fn with(mut self, id: MemberId, node: PeerNode) -> Roster {
-        self.nodes.insert(id.0, node);
-        self
-    }
-
-    fn without(mut self, id: MemberId) -> Roster {
-        self.nodes.remove(&id.0);
-        self.voters.remove(&id.0);
-        self
-    }
-
-    fn with_voter(mut self, id: MemberId) -> Roster {
-        self.voters.insert(id.0);
-        self
-    }
+    Add(PeerNode),
+    Remove,
+    Promote,
+    Update(PeerNode),
 }
 
 /// The members that were added as voters and are not voters in openraft yet.

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use super::huge_pages::HugePages;
 use super::{MemoryGuard, saturating_usize};
-use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_base::memory::policy::{Decision, Room};
 use holdfast_base::memory::store_size::StoreSize;
 use holdfast_base::sync::locked;
@@ -175,7 +174,7 @@ impl MemoryGuard {
     async fn wait_for_entry_after(&self, known: u64) {
         // Subscribe only for this wait, because a subscriber costs a notification per applied entry.
         let mut applied = self.replica.shared.applied.subscribe();
-        let timeout = time_to_aligned_tick(self.replica.clock.as_ref(), IDLE_INTERVAL);
+        let timeout = self.replica.time_to_tick(IDLE_INTERVAL);
         _ = tokio::time::timeout(timeout, applied.wait_for(|index| *index != known)).await;
     }
 

@@ -25,7 +25,8 @@ fn puts(count: usize) -> impl Iterator<Item = Command> {
 /// Compacts the history of a key, and writes a quarter as much again.
 async fn leaves_compacted_records(is_short: bool) -> bool {
     let member = OpenMember::start(&MemVfs::default()).await.unwrap();
-    let mut applier = member.applier.freeing_first_if(Box::new(move || is_short));
+    let mut applier = member.applier;
+    applier.frees_first = Box::new(move || is_short);
     let compaction = Command::Compact { revision: VERSIONS as i64 };
     let commands = puts(VERSIONS).chain([compaction]).chain(puts(VERSIONS / 4));
     for (index, command) in (1..).zip(commands) {

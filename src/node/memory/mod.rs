@@ -143,34 +143,12 @@ fn saturating_usize(bytes: u64) -> usize {
 
 /// Carries out the decisions of the policy, and refuses commands for which there is no space.
 pub struct MemoryGuard {
-    replica: Arc<Replica>,
-    reader: Arc<Reader>,
-    router: Arc<Router>,
-    compactor: Arc<Compactor>,
-    contacts: Arc<Contacts>,
-    client_budget: Arc<Budget>,
-    memory: Arc<Memory>,
-    pressure: tokio::sync::Mutex<no_space::Pressure>,
-}
-
-impl MemoryGuard {
-    pub fn new(
-        replica: Arc<Replica>,
-        reader: Arc<Reader>,
-        router: Arc<Router>,
-        compactor: Arc<Compactor>,
-        contacts: Arc<Contacts>,
-        memory: Arc<Memory>,
-    ) -> MemoryGuard {
-        MemoryGuard {
-            replica,
-            reader,
-            router,
-            compactor,
-            contacts,
-            client_budget: memory.new_client_budget(),
-            memory,
-            pressure: Default::default(),
-        }
-    }
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) reader: Arc<Reader>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) compactor: Arc<Compactor>,
+    pub(crate) contacts: Arc<Contacts>,
+    pub(crate) client_budget: Arc<Budget>,
+    pub(crate) memory: Arc<Memory>,
+    pub(crate) pressure: tokio::sync::Mutex<no_space::Pressure>,
 }

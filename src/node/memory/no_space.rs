@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use super::MemoryGuard;
 use crate::compaction::when_full::DiskShortage;
-use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_base::memory::policy::Room;
 use holdfast_base::memory::store_size::{NEARLY_FULL_PERCENT, percent};
 use holdfast_base::sync::locked;
@@ -171,7 +170,7 @@ impl MemoryGuard {
     pub(crate) async fn run_space_check(self: Arc<Self>) {
         let (mut absent_since, mut shortage) = (BTreeMap::new(), DiskShortage::default());
         loop {
-            tokio::time::sleep(time_to_aligned_tick(self.replica.clock.as_ref(), INTERVAL)).await;
+            tokio::time::sleep(self.replica.time_to_tick(INTERVAL)).await;
             // Alarm CORRUPT refuses compactions.
             if self.replica.leader().is_none() || self.replica.machine().alarm_kinds().corrupt {
                 continue;

@@ -7,4 +7,3 @@ pub(super) mod certificates;
 pub(super) mod last_backup;
 pub(super) mod locks;
 mod losses;
-pub(super) mod stats;

@@ -91,7 +91,7 @@ impl Node {
     }
 
     /// Passes on the keys of the range `rest` in order, a step at a time. Returns their number.
-    async fn walk_keys(
+    pub(super) async fn walk_keys(
         &self,
         mut rest: KeyRange,
         mut step: impl FnMut(Vec<Record>),

@@ -6,6 +6,7 @@
 //! One page of several steps is read at a time, so the cost for an apply does not grow with the number of clients.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::DropGuard;
 use std::sync::Mutex;
 
 use bytes::Bytes;
@@ -65,15 +66,6 @@ impl LockLister {
     }
 }
 
-/// Ends the scan also if its call is cancelled.
-struct ScanGuard<'a>(&'a LockLister);
-
-impl Drop for ScanGuard<'_> {
-    fn drop(&mut self) {
-        let _scan = locked(&self.0.scan).take();
-    }
-}
-
 impl Node {
     /// A page of locks from this member's state.
     pub async fn lock_page(&self, query: LockQuery) -> LockPage {
@@ -83,7 +75,10 @@ impl Node {
         }
         let lister = &self.lock_lister;
         let _turn = lister.turn.lock().await;
-        let _guard = ScanGuard(lister);
+        // Ends the scan even if the call is cancelled.
+        let _guard = DropGuard::new(lister, |lister| {
+            let _scan = locked(&lister.scan).take();
+        });
         let mut began = self.replica.clock.monotonic();
         loop {
             self.replica.give_way(began).await;

@@ -3,15 +3,12 @@
 //! Keys are read in order and in pages, without the machine's lock. The keys of a folder follow each other, so only the
 //! current folder and the largest ones so far are kept, however many there are.
 
-use bytes::Bytes;
-
 use crate::Node;
 use holdfast_base::types::KeyRange;
-use holdfast_mvcc::{RECORD_OVERHEAD_BYTES, Range};
+use holdfast_mvcc::RECORD_OVERHEAD_BYTES;
+use holdfast_mvcc::Record;
 use holdfast_raft::replica::Failure;
 
-/// A step then takes about a tenth of a millisecond.
-const KEYS_PER_STEP: i64 = 512;
 /// They fit on one screen.
 const MAX_GROUPS: usize = 20;
 /// Only this much of a key after the prefix counts for its group, which bounds the work for a key.
@@ -39,24 +36,14 @@ pub struct KeyGroup {
 impl Node {
     pub async fn prefix_sizes(&self, prefix: &[u8]) -> Result<PrefixSizes, Failure> {
         let mut tally = Tally::default();
-        let mut rest = KeyRange::prefix(prefix);
-        loop {
-            let query = Range { limit: KEYS_PER_STEP, ..Range::all(rest.clone()) };
-            let (page, _) = self.replica.long_range(self.replica.view(), query).await?;
-            for record in &page.records {
+        let add = |records: Vec<Record>| {
+            for record in records {
                 let own_bytes = (record.key().len() + record.value().len()) as u64;
                 tally.add(&record.key()[prefix.len()..], own_bytes + RECORD_OVERHEAD_BYTES);
             }
-            let Some(last) = page.records.last().filter(|_| page.more) else {
-                return Ok(tally.finish());
-            };
-            let start = Bytes::from([last.key(), b"\0"].concat());
-            rest = match rest {
-                KeyRange::Span { end, .. } => KeyRange::Span { start, end },
-                _ => KeyRange::From(start),
-            };
-            tokio::task::yield_now().await;
-        }
+        };
+        self.walk_keys(KeyRange::prefix(prefix), add).await?;
+        Ok(tally.finish())
     }
 }
 

@@ -14,7 +14,6 @@ pub(crate) mod older_members;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::{Code, Status};
@@ -28,7 +27,6 @@ use holdfast_base::types::{MemberId, Release};
 use holdfast_raft::frame;
 use holdfast_raft::links::Peer;
 use holdfast_raft::replica::Replica;
-use holdfast_raft::types::PeerNode;
 use holdfast_state_machine::{ClusterVersion, Command};
 
 /// The time between two rounds.
@@ -118,23 +116,14 @@ fn is_quorum_fit(responses: &[(MemberId, Option<Support>)], voters: &[MemberId])
 
 /// Asks the members for their releases, and raises the cluster version.
 pub struct Upgrade {
-    replica: Arc<Replica>,
-    proposer: Arc<Proposer>,
-    reader: Arc<Reader>,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) proposer: Arc<Proposer>,
+    pub(crate) reader: Arc<Reader>,
     /// Whether the cluster version must not rise.
-    holds_version: bool,
+    pub(crate) holds_version: bool,
 }
 
 impl Upgrade {
-    pub fn new(
-        replica: Arc<Replica>,
-        proposer: Arc<Proposer>,
-        reader: Arc<Reader>,
-        holds_version: bool,
-    ) -> Upgrade {
-        Upgrade { replica, proposer, reader, holds_version }
-    }
-
     /// Returns when this member has applied the floor.
     pub(crate) async fn at_floor(&self) {
         let mut version = self.replica.shared.version.subscribe();
@@ -245,28 +234,17 @@ impl Upgrade {
 
     /// Each member, with its answer if it gives one.
     async fn collect_support(&self) -> Vec<(MemberId, Option<Support>)> {
-        let members: Vec<(u64, PeerNode)> = {
-            let metrics = self.replica.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.nodes().map(|(id, node)| (*id, node.clone())).collect()
-        };
-        let requests = members.into_iter().map(|(id, node)| async move {
+        let (replica, membership) = (&self.replica, self.replica.membership_in_log());
+        let limit = RESPONSE_TIMEOUT.max(replica.limits.election_timeout);
+        let requests = membership.nodes().map(|(&id, node)| async move {
             let member = MemberId(id);
-            if member == self.replica.identity.member_id {
+            if member == replica.identity.member_id {
                 return (member, Some(self.support()));
             }
-            let result = tokio::time::timeout(
-                RESPONSE_TIMEOUT.max(self.replica.limits.election_timeout),
-                self.fetch_support(id, &node),
-            )
-            .await;
-            (member, result.ok().and_then(Result::ok))
+            let fetch = async { Support::fetch(&replica.links.peer(id, node)?).await };
+            (member, tokio::time::timeout(limit, fetch).await.ok().and_then(Result::ok))
         });
-        futures::future::join_all(requests).await
-    }
-
-    async fn fetch_support(&self, id: u64, node: &PeerNode) -> Result<Support, Status> {
-        Support::fetch(&self.replica.links.peer(id, node)?).await
+        futures::future::join_all(Vec::from_iter(requests)).await
     }
 
     fn report_obstacle(&self, obstacle: &Obstacle) {

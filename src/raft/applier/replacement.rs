@@ -43,8 +43,8 @@ impl Applier {
         self.close_batch().await?;
         // A rewrite that is under way must not become the current state after this one.
         self.writer.drain().await?;
-        let gauge = self.timing.installing.clone();
-        let _installing = gauge.enter();
+        let meters = self.timing.meters.clone();
+        let _installing = meters.installing.enter();
         let state =
             RaftState { applied: meta.last_log_id, membership: meta.last_membership.clone() };
         let home = self.home.clone();

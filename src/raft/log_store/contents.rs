@@ -226,10 +226,8 @@ impl Contents {
         if self.slots.is_empty() {
             self.first = end;
         }
-        while self.cache.back().is_some_and(|entry| entry.log_id.index >= end) {
-            if let Some(entry) = self.cache.pop_back() {
-                self.cached_bytes -= cost_bytes(&entry);
-            }
+        while let Some(entry) = self.cache.pop_back_if(|entry| entry.log_id.index >= end) {
+            self.cached_bytes -= cost_bytes(&entry);
         }
         true
     }

@@ -32,6 +32,7 @@ mod writer;
 
 use std::fmt::Debug;
 use std::io;
+use std::mem::DropGuard;
 use std::ops::RangeBounds;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -48,8 +49,9 @@ use tokio::time::Instant;
 use self::contents::cost_bytes;
 use self::queue::{Operation, SegmentFile, Shared};
 use self::recover::Recovered;
-use self::writer::{BatchLimit, Writer, WriterMetrics};
+use self::writer::Writer;
 use super::types::{LogEntry, LogId, Raft, Vote};
+use holdfast_base::blocking::blocking;
 use holdfast_base::metrics::Counter;
 use holdfast_base::sync::locked;
 use holdfast_base::vfs::{DiskActivity, Vfs};
@@ -70,7 +72,8 @@ pub struct LogOptions {
     pub queue_bytes: u32,
     /// How long the disk may take for one batch. Limits the time between two acknowledgements on a slow disk.
     pub batch_time: Duration,
-    /// The largest batch. The limit for a slow disk is never below an eighth of it.
+    /// The largest batch. The limit for a slow disk is never below an eighth of it, because smaller batches only make
+    /// a disk slower.
     pub batch_bytes: usize,
     pub writer_mode: WriterMode,
     /// Called on the writer's thread after each sync. Must return at once.
@@ -142,9 +145,6 @@ impl LogStore {
     /// release wrote the log. A torn write at the end is not an error. It is cut off.
     pub fn open(vfs: Arc<dyn Vfs>, dir: PathBuf, options: LogOptions) -> io::Result<LogStore> {
         let LogOptions { segment_bytes, cache_bytes, queue_bytes, writer_mode, .. } = options;
-        let meters =
-            WriterMetrics { syncs: options.sync_observer, written_bytes: options.written_bytes };
-        let batches = BatchLimit { time: options.batch_time, bytes: options.batch_bytes };
         if segment_bytes > 1 << 30 {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
@@ -153,7 +153,7 @@ impl LogStore {
         }
         let Recovered { contents, tail } = recover::recover(vfs.as_ref(), &dir, cache_bytes)?;
         let meta = contents.meta().clone();
-        let mut writer = Writer::new(vfs.clone(), dir, segment_bytes, meters, batches, tail, meta)?;
+        let mut writer = Writer::new(vfs.clone(), dir, options, tail, meta)?;
         // After a kill -9 the records just read may only be in the page cache.
         writer.seal()?;
         let files = writer.segments().map(|segment| {
@@ -303,11 +303,9 @@ impl LogStore {
             return Ok(found.cached);
         }
         let located = found.located;
-        let fetched = match self.inner.handle {
-            WriterHandle::Inline(_) | WriterHandle::Task { .. } => read::fetch(&located, &files),
-            WriterHandle::Thread(_) => run_blocking(move || read::fetch(&located, &files)).await?,
-        };
-        match fetched {
+        // Few reads need a thread: only those for members that are behind miss the cache, and they are large.
+        let is_simulated = !matches!(self.inner.handle, WriterHandle::Thread(_));
+        match blocking(is_simulated, move || Ok(read::fetch(&located, &files))).await? {
             Ok(mut entries) => {
                 entries.extend(found.cached);
                 Ok(entries)
@@ -416,16 +414,12 @@ fn spawn_writer(writer: Writer, shared: Arc<Shared>) -> io::Result<JoinHandle<io
 }
 
 fn write_until_closed(mut writer: Writer, shared: &Shared) -> io::Result<()> {
-    /// A bug in the writer must stop the member, not leave it waiting.
-    struct StopOnPanic<'a>(&'a Shared);
-    impl Drop for StopOnPanic<'_> {
-        fn drop(&mut self) {
-            if thread::panicking() {
-                self.0.fail(&io::Error::other("the raft log's writer panicked"));
-            }
+    // A bug in the writer must stop the member, not leave it waiting.
+    let _guard = DropGuard::new(shared, |shared| {
+        if thread::panicking() {
+            shared.fail(&io::Error::other("the raft log's writer panicked"));
         }
-    }
-    let _guard = StopOnPanic(shared);
+    });
     while let Some(operations) = shared.wait(writer.batch_limit()) {
         writer.run(operations, shared);
     }
@@ -444,15 +438,6 @@ fn finish(mut writer: Writer, shared: &Shared) -> io::Result<()> {
     }
 }
 
-/// Runs `read` on one of tokio's blocking threads. Few reads need it: only those for members that are behind
-/// miss the cache, and they are large.
-#[allow(clippy::disallowed_methods, reason = "blocks on the disk; a simulation reads inline")]
-async fn run_blocking<T: Send + 'static>(
-    read: impl FnOnce() -> T + Send + 'static,
-) -> io::Result<T> {
-    tokio::task::spawn_blocking(read).await.map_err(io::Error::other)
-}
-
 impl RaftLogReader<Raft> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
@@ -463,7 +448,7 @@ impl RaftLogReader<Raft> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        self.inner.shared.read(|state| Ok(state.contents.meta().vote))
+        self.latest_vote()
     }
 
     async fn limited_get_log_entries(&mut self, begin: u64, end: u64) -> io::Result<Vec<LogEntry>> {

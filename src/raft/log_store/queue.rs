@@ -5,7 +5,6 @@
 //! held during I/O or a callback.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
@@ -17,7 +16,8 @@ use crate::types::{LogEntry, LogId, Raft, Vote};
 use holdfast_base::vfs::VfsFile;
 
 /// The first error after which the files cannot be trusted. It stops the log permanently.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("the raft log has stopped: {message}")]
 pub struct LogFault {
     kind: io::ErrorKind,
     message: Arc<str>,
@@ -36,14 +36,6 @@ impl LogFault {
         io::Error::new(self.kind, self.to_string())
     }
 }
-
-impl fmt::Display for LogFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the raft log has stopped: {}", self.message)
-    }
-}
-
-impl std::error::Error for LogFault {}
 
 /// An operation for the writer.
 pub enum Operation {

@@ -15,11 +15,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::LogOptions;
 use super::contents::{Location, LogMeta, Ticket};
 use super::queue::{Operation, SegmentFile, Shared};
 use super::record::{Checkpoint, EncodedRecord, MAX_RECORD_BYTES, RecordPosition};
 use super::segment::{self, Segment, SegmentId};
-use holdfast_base::metrics::Counter;
 use holdfast_base::mutant;
 use holdfast_base::vfs::{DiskActivity, Vfs, remedy};
 
@@ -39,17 +39,10 @@ const LARGE_BATCH_BYTES: usize = 64 << 10;
 /// Called with the duration of each sync.
 pub type SyncObserver = Arc<dyn Fn(Duration) + Send + Sync>;
 
-/// Metrics of the writer.
-pub struct WriterMetrics {
-    pub syncs: Option<SyncObserver>,
-    pub written_bytes: Arc<Counter>,
-}
-
 pub struct Writer {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
-    segment_bytes: u64,
-    meters: WriterMetrics,
+    options: LogOptions,
     tail: Tail,
     meta: LogMeta,
     /// Bytes to be written at `tail.end - buffer.len()`.
@@ -57,20 +50,9 @@ pub struct Writer {
     placed: Vec<(u64, Ticket, Location)>,
     /// Whether the last record is a seal.
     sealed: bool,
-    batches: BatchLimit,
     work: Arc<DiskActivity>,
     /// The time of each sync passes before its batch runs, so this writer must not measure it.
     is_simulated: bool,
-}
-
-/// The limits for one batch.
-#[derive(Debug, Clone, Copy)]
-pub struct BatchLimit {
-    /// How long the disk may take for a batch, estimated from the last syncs.
-    pub time: Duration,
-    /// The largest batch. The limit is never below an eighth of it, because smaller batches only make a disk
-    /// slower.
-    pub bytes: usize,
 }
 
 /// The end of the log.
@@ -93,29 +75,15 @@ impl Writer {
     pub fn new(
         vfs: Arc<dyn Vfs>,
         dir: PathBuf,
-        segment_bytes: u64,
-        meters: WriterMetrics,
-        batches: BatchLimit,
+        options: LogOptions,
         tail: Option<Tail>,
         meta: LogMeta,
     ) -> io::Result<Writer> {
         let new = tail.is_none();
         let tail = tail.unwrap_or_default();
-        let (buffer, placed) = (Vec::new(), Vec::new());
-        let mut writer = Writer {
-            vfs,
-            dir,
-            segment_bytes,
-            meters,
-            tail,
-            meta,
-            buffer,
-            placed,
-            sealed: false,
-            batches,
-            work: Arc::default(),
-            is_simulated: false,
-        };
+        let (buffer, placed, sealed, work, is_simulated) = Default::default();
+        let mut writer =
+            Writer { vfs, dir, options, tail, meta, buffer, placed, sealed, work, is_simulated };
         if new {
             writer.add_segment(0)?;
         }
@@ -135,7 +103,7 @@ impl Writer {
 
     /// Records how long the disk took for `bytes`.
     pub fn record_sync_time(&self, bytes: u64, took: Duration) {
-        if bytes >= self.batches.bytes as u64 / 16 {
+        if bytes >= self.options.batch_bytes as u64 / 16 {
             self.work.record_throughput(bytes, took);
         }
         self.work.record_latency(took);
@@ -143,9 +111,9 @@ impl Writer {
 
     /// How many bytes of entries the next batch may have. A single larger operation is a batch by itself.
     pub fn batch_limit(&self) -> usize {
-        let estimate = self.work.bytes_in(self.batches.time).unwrap_or(u64::MAX);
+        let estimate = self.work.bytes_in(self.options.batch_time).unwrap_or(u64::MAX);
         let estimate = usize::try_from(estimate).unwrap_or(usize::MAX);
-        estimate.clamp(self.batches.bytes / 8, self.batches.bytes)
+        estimate.clamp(self.options.batch_bytes / 8, self.options.batch_bytes)
     }
 
     pub fn segments(&self) -> impl Iterator<Item = &Segment> {
@@ -320,7 +288,7 @@ impl Writer {
     fn put(&mut self, position: RecordPosition, record: &EncodedRecord<'_>) {
         record.write(position, self.tail.synced as u32, &mut self.buffer);
         self.tail.end += record.len() as u64;
-        self.meters.written_bytes.add(record.len() as u64);
+        self.options.written_bytes.add(record.len() as u64);
         self.sealed = record.is_seal();
     }
 
@@ -340,7 +308,7 @@ impl Writer {
         let checkpoint = Checkpoint { meta: self.meta.clone(), previous_end: self.tail.end };
         let checkpoint = EncodedRecord::checkpoint(&checkpoint)?;
         let needed = (segment::HEADER_BYTES + checkpoint.len() + length) as u64;
-        let capacity = self.segment_bytes.max(needed);
+        let capacity = self.options.segment_bytes.max(needed);
         let segment = Segment::draft(self.vfs.as_ref(), &self.dir, id, capacity)
             .map_err(|e| with_context(&self.dir.join(id.draft_name()), "create", e))?;
         self.tail.segments.push_back(segment);
@@ -391,7 +359,7 @@ impl Writer {
         if self.tail.synced == self.tail.end {
             return Ok(());
         }
-        let started = self.meters.syncs.as_ref().map(|_| now());
+        let started = self.options.sync_observer.as_ref().map(|_| now());
         let bytes = self.tail.end - self.tail.synced;
         self.work.begin(bytes);
         let segment = self.last_segment();
@@ -400,7 +368,7 @@ impl Writer {
             self.record_sync_time(bytes, took);
         }
         self.work.begin(0);
-        if let (Some(observer), Some(started)) = (&self.meters.syncs, started) {
+        if let (Some(observer), Some(started)) = (&self.options.sync_observer, started) {
             observer(started.elapsed());
         }
         self.tail.synced = self.tail.end;

@@ -1,17 +1,16 @@
 //! Metrics that a member counts while it runs.
 //!
-//! Values that can be read on request (the revision, the leader, the size of the store) are in
-//! [`NodeStats`](crate::node::NodeStats).
+//! Values that can be read on request (the revision, the leader, the size of the store) are not here.
 
 use std::sync::Arc;
 
 use crate::apply_times::ApplyTimes;
-use holdfast_base::metrics::{Buckets, Counter, Gauge, Histogram};
+use holdfast_base::metrics::{Counter, Gauge, Histogram};
 use holdfast_mvcc::{TxnOpReply, TxnReply};
 use holdfast_state_machine::Reply;
 
 /// All values are counted from the start of the process.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Meters {
     pub proposals_failed: Counter,
     /// Writes that were rejected because too many others waited.
@@ -22,10 +21,11 @@ pub struct Meters {
     pub late_heartbeats: Counter,
     /// Learners that this member promoted to voters as the leader.
     pub promotions: Counter,
-    pub slow_applies: Arc<Counter>,
-    pub apply_times: Arc<ApplyTimes>,
+    /// Entries that took longer than `--warning-apply-duration`.
+    pub slow_applies: Counter,
+    pub apply_times: ApplyTimes,
     /// The number of snapshots being installed.
-    pub installing: Arc<Gauge>,
+    pub installing: Gauge,
     /// Rounds of linearizable reads that took long to be confirmed.
     pub slow_reads: Counter,
     /// Linearizable reads that no leader confirmed in time.
@@ -60,41 +60,6 @@ pub struct Meters {
     pub log_sync: Arc<Histogram>,
     /// Duration of the syncs of the state.
     pub state_flush: Arc<Histogram>,
-}
-
-impl Default for Meters {
-    fn default() -> Meters {
-        Meters {
-            proposals_failed: Counter::default(),
-            writes_rejected: Counter::default(),
-            leader_changes: Counter::default(),
-            late_heartbeats: Counter::default(),
-            promotions: Counter::default(),
-            slow_applies: Arc::default(),
-            apply_times: Arc::default(),
-            installing: Arc::default(),
-            slow_reads: Counter::default(),
-            reads_failed: Counter::default(),
-            space_compactions: Counter::default(),
-            removing_history: Gauge::default(),
-            health_successes: Counter::default(),
-            health_failures: Counter::default(),
-            sessions: Gauge::default(),
-            puts: Counter::default(),
-            ranges: Counter::default(),
-            deletes: Counter::default(),
-            txns: Counter::default(),
-            leases_granted: Counter::default(),
-            leases_revoked: Counter::default(),
-            leases_renewed: Counter::default(),
-            leases_expired: Counter::default(),
-            disk_stalls: Counter::default(),
-            engine_defects: Counter::default(),
-            log_bytes: Arc::default(),
-            log_sync: Arc::new(Histogram::new(Buckets::DISK)),
-            state_flush: Arc::new(Histogram::new(Buckets::DISK)),
-        }
-    }
 }
 
 impl Meters {
@@ -136,20 +101,14 @@ impl Meters {
     }
 
     fn count_operations(&self, txn: &TxnReply) -> usize {
-        let count = |operation: &TxnOpReply| match operation {
-            TxnOpReply::Range { .. } => {
-                self.ranges.increment();
-                1
+        let count = |operation: &TxnOpReply| {
+            match operation {
+                TxnOpReply::Range { .. } => self.ranges.increment(),
+                TxnOpReply::Put { .. } => self.puts.increment(),
+                TxnOpReply::DeleteRange { .. } => self.deletes.increment(),
+                TxnOpReply::Txn(inner) => return self.count_operations(inner),
             }
-            TxnOpReply::Put { .. } => {
-                self.puts.increment();
-                1
-            }
-            TxnOpReply::DeleteRange { .. } => {
-                self.deletes.increment();
-                1
-            }
-            TxnOpReply::Txn(inner) => self.count_operations(inner),
+            1
         };
         txn.responses.iter().map(count).sum()
     }

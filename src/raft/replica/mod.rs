@@ -32,8 +32,9 @@ use crate::replica::disk_stall::StallMonitor;
 use crate::replica::meters::Meters;
 use crate::replica::role::Role;
 use crate::traffic::Traffic;
+use crate::types::Membership;
 use crate::types::PeerNode;
-use holdfast_base::clock::{Clock, Entropy};
+use holdfast_base::clock::{Clock, Entropy, time_to_aligned_tick};
 use holdfast_base::sync::locked;
 use holdfast_base::thread_safe;
 use holdfast_base::types::MemberId;
@@ -240,25 +241,26 @@ impl Replica {
         names.into_iter().find(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
     }
 
+    /// The newest membership in the log, which may not be committed yet.
+    pub fn membership_in_log(&self) -> Arc<Membership> {
+        self.raft.server_metrics().borrow_watched().membership_config.clone()
+    }
+
     /// The voters according to this member's log, committed or not.
     pub fn voters_in_log(&self) -> Vec<MemberId> {
-        let metrics = self.raft.server_metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
-        membership.voter_ids().map(MemberId).collect()
+        self.membership_in_log().voter_ids().map(MemberId).collect()
     }
 
     /// The other members that can become leader.
     pub fn other_voters(&self) -> Vec<(u64, PeerNode)> {
-        let metrics = self.raft.server_metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
+        let membership = self.membership_in_log();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         let others = membership.nodes().filter(|(id, _)| **id != self.identity.member_id.0);
         others.filter(|(id, _)| voters.contains(id)).map(|(id, node)| (*id, node.clone())).collect()
     }
 
     pub fn links_to(&self, member: MemberId) -> Option<Peer> {
-        let metrics = self.raft.server_metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
+        let membership = self.membership_in_log();
         let node = membership.membership().get_node(&member.0)?;
         self.links.peer(member.0, node).ok()
     }
@@ -270,6 +272,11 @@ impl Replica {
     /// Whether this member's disk has made no progress for longer than an election takes.
     pub fn disk_stalled(&self) -> bool {
         self.stall.is_stalled()
+    }
+
+    /// How long a periodic task sleeps. See [`time_to_aligned_tick`].
+    pub fn time_to_tick(&self, interval: Duration) -> Duration {
+        time_to_aligned_tick(self.clock.as_ref(), interval)
     }
 
     pub fn is_only_voter(&self) -> bool {

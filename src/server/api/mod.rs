@@ -13,7 +13,6 @@ pub mod http;
 pub mod metrics;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use ::http::Request;
 use axum::Router;
@@ -21,11 +20,10 @@ use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tonic::server::NamedService;
 use tonic_health::pb::health_server::HealthServer;
-use tower::Service;
 
+use crate::config::Config;
 use holdfast_election::ElectionServices;
 use holdfast_lock::QueueServices;
-use holdfast_lock::rules::UnlockRule;
 use holdfast_messages::pb::etcdserverpb::auth_server::AuthServer;
 use holdfast_messages::pb::etcdserverpb::cluster_server::ClusterServer;
 use holdfast_messages::pb::etcdserverpb::kv_server::KvServer;
@@ -49,15 +47,14 @@ use holdfast_node::Node;
 use holdfast_state_machine::Right;
 
 use self::http::gateway::Gateway;
-use self::http::origin::Sites;
 use self::http::{hosts, routes, ui, unread_body};
 use self::metrics::page;
 use holdfast_etcd_api::send_times::SendTimes;
 use holdfast_etcd_api::timings::Timings;
 use holdfast_grpc::call_metrics::CallMetrics;
 use holdfast_grpc::callers;
-use holdfast_grpc::dispatch::{Dispatch, GatedCall, Services};
-use holdfast_grpc::gate::{Gate, GateState};
+use holdfast_grpc::dispatch::{Dispatch, Services};
+use holdfast_grpc::gate::{Gate, GateFuture, GateState};
 use holdfast_grpc::reflection::Reflection;
 use holdfast_grpc::request_memory::RequestLimits;
 use holdfast_lock::services::session::MovableStreams;
@@ -65,25 +62,6 @@ use holdfast_lock::services::session::MovableStreams;
 /// How much a message may exceed the largest request. A request that is slightly too large is then rejected
 /// here with etcd's error text, and not by the transport.
 const RECEIVE_HEADROOM_BYTES: usize = 512 * 1024;
-
-/// The options of the API.
-#[derive(Debug, Clone)]
-pub struct Options {
-    /// The interval of progress notifications for idle watches.
-    pub progress_interval: Duration,
-    /// Whether to measure the duration of all calls for `/metrics`.
-    pub extensive_metrics: bool,
-    pub unlock_rule: UnlockRule,
-    /// Whether this member can connect to others with TLS.
-    pub tls_between_members: bool,
-    /// Whether to serve the API as JSON, too.
-    pub json: bool,
-    /// Whether to serve the page at `/ui/`, if JSON is served.
-    pub ui: bool,
-    pub sites: Sites,
-    /// The host names that unencrypted HTTP requests may contain. `None`: any.
-    pub allowed_hosts: Option<Vec<String>>,
-}
 
 /// All services of a member, with their metrics.
 pub struct Api {
@@ -95,18 +73,18 @@ pub struct Api {
     elections: ElectionServices,
     http_locks: Arc<holdfast_lock::http::Locks>,
     pub(crate) movable: Arc<MovableStreams>,
-    options: Options,
+    config: Config,
     /// The part of `/metrics` on jobs, and the task that writes it.
     job_metrics: tokio::sync::watch::Sender<String>,
     job_reader: tokio::task::JoinSet<()>,
 }
 
 impl Api {
-    pub fn new(node: Arc<Node>, options: Options) -> Api {
-        let calls = Arc::new(CallMetrics::new(node.clock().clone(), options.extensive_metrics));
+    pub fn new(node: Arc<Node>, config: &Config) -> Api {
+        let calls = Arc::new(CallMetrics::new(node.clock().clone(), config.extensive_metrics));
         let timings = Arc::new(Timings::new(node.clock().clone()));
-        let queues = QueueServices::new(node.clone(), options.unlock_rule);
-        let movable = Arc::new(MovableStreams::new(node.intake.session_move_requests().clone()));
+        let queues = QueueServices::new(node.clone(), config.unlock_rule);
+        let movable = Arc::new(MovableStreams::new(node.intake.move_requests.clone()));
         let http_locks = Arc::new(holdfast_lock::http::Locks::new(node.clone()));
         Api {
             node,
@@ -117,49 +95,49 @@ impl Api {
             queues,
             http_locks,
             movable,
-            options,
+            config: config.clone(),
             job_metrics: Default::default(),
             job_reader: Default::default(),
         }
     }
 
     /// Adds these jobs to `/metrics`, and those that state a maximum age themselves.
-    pub(crate) fn with_jobs(mut self, jobs: metrics::jobs::WatchedJobs) -> Api {
-        let text = self.job_metrics.clone();
+    pub(crate) fn with_jobs(mut self) -> Api {
+        let (jobs, text) = (self.config.watched_jobs.clone(), self.job_metrics.clone());
         self.job_reader.spawn(metrics::jobs::follow(self.node.clone(), jobs, text));
         self
     }
 
     /// All services of the client port, for a server that supports HTTP/1.1 and HTTP/2.
-    pub fn all_services(&self) -> Dispatch<ClientServices> {
+    pub fn all_services(&self) -> Dispatch {
         let services = Arc::new(ClientServices::new(self));
         let http = self.http(&services);
-        Dispatch::new(services, http)
+        Dispatch { services, http }
     }
 
     /// The same services for separate ports: gRPC, and plain HTTP.
-    pub fn split_services(&self) -> (Dispatch<ClientServices>, Router) {
+    pub fn split_services(&self) -> (Dispatch, Router) {
         let services = Arc::new(ClientServices::new(self));
         let http = self.http(&services);
         let not_found = unread_body::discard(Router::new().fallback(holdfast_grpc::gate::unknown));
-        (Dispatch::new(services, not_found), http)
+        (Dispatch { services, http: not_found }, http)
     }
 
     fn http(&self, services: &Arc<ClientServices>) -> Router {
         let mut http = routes::routes(self.node.clone()).merge(self.metrics());
-        if self.options.json {
+        if self.config.json {
             let (node, services) = (self.node.clone(), services.clone());
             let gateway = Arc::new(Gateway::new(node, services, self.receive_bytes()));
             http = http.merge(gateway.clone().etcd_routes()).merge(gateway.own_routes());
             http = http.merge(holdfast_lock::http::routes(&self.http_locks));
-            if self.options.ui {
+            if self.config.ui {
                 http = http.merge(ui::entrance()).merge(ui::routes());
             }
         }
         let http = http::identity::check(self.node.clone(), http);
-        let http = self.options.sites.restrict(http.fallback(holdfast_grpc::gate::unknown));
+        let http = self.config.sites().restrict(http.fallback(holdfast_grpc::gate::unknown));
         let http = unread_body::discard(http);
-        match self.options.allowed_hosts.clone() {
+        match self.config.allowed_hosts.clone() {
             Some(hosts) => hosts::allow(hosts, http),
             None => http,
         }
@@ -212,8 +190,8 @@ pub(crate) fn starting_router() -> Router {
 macro_rules! client_services {
     ($($field:ident: $server:ident<$service:ty> = $make:expr;)*) => {
         /// The gRPC services on the client port, each with its gate.
-        pub struct ClientServices {
-            $($field: Gate<holdfast_grpc::dismissal::Dismissing<$server<$service>>>,)*
+        struct ClientServices {
+            $($field: Gate<$server<$service>>,)*
             node: Arc<Node>,
             reflection: Gate<Reflection<false>>,
             alpha_reflection: Gate<Reflection<true>>,
@@ -227,7 +205,6 @@ macro_rules! client_services {
                     let server = $server::new(make(api))
                         .max_decoding_message_size(api.receive_bytes())
                         .accept_compressed(CompressionEncoding::Gzip);
-                    let server = holdfast_grpc::dismissal::Dismissing { service: server, node: api.node.clone() };
                     let $field = Gate::new(server, state.clone()).with_users_of(&api.node);
                 )*
                 let reflection = Gate::new(Reflection, state.clone());
@@ -241,13 +218,13 @@ macro_rules! client_services {
                 &self,
                 name: &str,
                 mut request: Request<Body>,
-            ) -> Result<GatedCall, Box<Request<Body>>> {
+            ) -> Result<GateFuture, Box<Request<Body>>> {
                 if let Some(refusal) = holdfast_grpc::identity::refusal(&self.node, request.headers()) {
                     if !holdfast_grpc::request_head::is_grpc(request.headers()) {
                         // The routes of plain HTTP have their own form of this refusal.
                         return Err(Box::new(request));
                     }
-                    return Ok(GatedCall::Refused(Some(refusal.into_http())));
+                    return Ok(GateFuture::Refused(Some(refusal.into_http())));
                 }
                 holdfast_grpc::heartbeat::Heartbeat::offer(&self.node, &mut request);
                 match name {
@@ -287,12 +264,12 @@ client_services! {
         |api| holdfast_lock::services::losses::LossesService { node: api.node.clone() };
     upgrade: UpgradeServer<holdfast::upgrade::UpgradeService> =
         |api| holdfast::upgrade::UpgradeService { node: api.node.clone() };
-    lease: LeaseServer<holdfast_etcd_api::lease::LeaseService> = |api| holdfast_etcd_api::lease::LeaseService::new(api.node.clone());
+    lease: LeaseServer<holdfast_etcd_api::lease::LeaseService> = |api| holdfast_etcd_api::lease::LeaseService { node: api.node.clone() };
     cluster: ClusterServer<holdfast_etcd_api::cluster::ClusterService> =
-        |api| holdfast_etcd_api::cluster::ClusterService::new(api.node.clone(), api.options.tls_between_members);
+        |api| holdfast_etcd_api::cluster::ClusterService { node: api.node.clone(), tls: api.config.tls.outgoing.is_some() };
     maintenance: MaintenanceServer<holdfast_etcd_api::maintenance::MaintenanceService> =
         |api| holdfast_etcd_api::maintenance::MaintenanceService::new(api.node.clone(), api.timings.clone());
-    auth: AuthServer<holdfast_etcd_api::auth::AuthService> = |api| holdfast_etcd_api::auth::AuthService::new(api.node.clone());
+    auth: AuthServer<holdfast_etcd_api::auth::AuthService> = |api| holdfast_etcd_api::auth::AuthService { node: api.node.clone() };
     health: HealthServer<holdfast_grpc::health::HealthService> = |_| holdfast_grpc::health::HealthService;
 }
 
@@ -311,7 +288,7 @@ fn watch_service(api: &Api) -> holdfast_etcd_api::watch::WatchService {
         stopping: node.replica.stopping(),
         max_request_bytes: node.limits().max_request_bytes,
         packed_events: Arc::default(),
-        progress_interval: api.options.progress_interval,
+        progress_interval: api.config.progress_interval,
         send_times: api.send_times.clone(),
     }
 }

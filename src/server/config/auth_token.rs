@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::flags;
 use super::{ConfigError, duration};
-use holdfast_node::{JwtOptions, jwt_methods};
+use holdfast_node::{JwtMethod, JwtOptions, jwt_methods};
 
 /// As in etcd.
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
@@ -38,9 +38,8 @@ pub(super) fn parse(text: &str) -> Result<(Option<JwtOptions>, Vec<String>), Con
             "pub-key" => public_key = Some(PathBuf::from(value)),
             "priv-key" => private_key = Some(PathBuf::from(value)),
             "sign-method" => {
-                let known = value.parse();
-                method =
-                    Some(known.map_err(|()| invalid(format!("{value:?} is not a sign-method")))?);
+                let unknown = || invalid(format!("{value:?} is not a sign-method"));
+                method = Some(JwtMethod::named(value).ok_or_else(unknown)?);
             }
             "ttl" => {
                 let parsed = duration::parse(value).filter(|ttl| !ttl.is_zero());
@@ -78,7 +77,7 @@ mod tests {
             parse("jwt,pub-key=/p,priv-key=/k,sign-method=RS256,ttl=10m,a=b").unwrap();
         let jwt = jwt.unwrap();
         assert_eq!((jwt.public_key, jwt.private_key), (Some("/p".into()), Some("/k".into())));
-        assert_eq!((jwt.method.to_string().as_str(), jwt.ttl.as_secs()), ("RS256", 600));
+        assert_eq!((Some(jwt.method), jwt.ttl.as_secs()), (JwtMethod::named("RS256"), 600));
         assert_eq!(unknown, ["a=b"]);
         for (text, problem) in [
             ("jwt", "sign-method is missing"),

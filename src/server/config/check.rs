@@ -234,7 +234,7 @@ impl ServerArgs {
             keepalive_interval: Some(keepalive_interval)
                 .filter(|interval| !interval.is_zero() && !keepalive_timeout.is_zero()),
             keepalive_timeout,
-            metrics: self.get(flags::METRICS)?,
+            extensive_metrics: self.get(flags::METRICS)?,
             slow_apply: self.get(flags::WARNING_APPLY_DURATION)?,
             tls,
             auth: AuthSettings {

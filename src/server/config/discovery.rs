@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{ConfigError, ServerArgs, flags};
+use crate::tls::TlsOptions;
 
 /// The external list of the initial members.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,11 +28,7 @@ pub struct Registry {
     pub endpoints: Vec<String>,
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
-    pub insecure_transport: bool,
-    pub skip_verify: bool,
-    pub cert: Option<String>,
-    pub key: Option<String>,
-    pub cacert: Option<String>,
+    pub tls: TlsOptions,
     pub user: Option<(String, Password)>,
 }
 
@@ -82,11 +79,13 @@ pub(super) fn check(args: &ServerArgs) -> Result<Option<Discovery>, ConfigError>
         endpoints,
         dial_timeout: args.get(flags::DISCOVERY_DIAL_TIMEOUT)?,
         request_timeout: args.get(flags::DISCOVERY_REQUEST_TIMEOUT)?,
-        insecure_transport: args.get(flags::DISCOVERY_INSECURE_TRANSPORT)?,
-        skip_verify: args.get(flags::DISCOVERY_INSECURE_SKIP_TLS_VERIFY)?,
-        cert: args.get(flags::DISCOVERY_CERT)?,
-        key: args.get(flags::DISCOVERY_KEY)?,
-        cacert: args.get(flags::DISCOVERY_CACERT)?,
+        tls: TlsOptions {
+            insecure_transport: Some(args.get(flags::DISCOVERY_INSECURE_TRANSPORT)?),
+            insecure_skip_tls_verify: args.get(flags::DISCOVERY_INSECURE_SKIP_TLS_VERIFY)?,
+            cert: args.get(flags::DISCOVERY_CERT)?,
+            key: args.get(flags::DISCOVERY_KEY)?,
+            cacert: args.get(flags::DISCOVERY_CACERT)?,
+        },
         user,
     })))
 }

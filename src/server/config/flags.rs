@@ -7,20 +7,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::InitialClusterState::{self, Existing, New};
-use super::MetricsKind::{self, Basic, Extensive};
 use super::flag::{Flag, Spec, flags};
 use super::value::{
-    allowed_hosts, choose, client_urls, duration, list, listen_urls, lock_prefixes, member_name,
-    nonzero, number, optional, optional_urls, password_hash, peer_urls, quota, session_ttl_seconds,
-    text, watched_jobs,
+    allowed_hosts, choose, duration, list, lock_prefixes, member_name, nonzero, number, optional,
+    optional_urls, password_hash, quota, session_ttl_seconds, text, watched_jobs,
 };
 use super::{ListenUrl, Retention, urls};
 use crate::api::http::cors::Origins;
 use crate::api::metrics::jobs::WatchedJobs;
-use crate::telemetry::{LogFormat, LogLevel};
+use crate::telemetry::LogFormat;
 use crate::tls::Version;
 use holdfast_lock::rules::UnlockRule;
 use holdfast_state_machine::PasswordHash;
+use tracing::level_filters::LevelFilter;
 
 /// A record must be much smaller than a segment of the log.
 const MAX_ACCEPTED_REQUEST_BYTES: u64 = 32 << 20;
@@ -49,21 +48,21 @@ flags! {
     FORCE_NEW_CLUSTER: bool = Flag::switch("force-new-cluster").default("false");
 
     /// URLs to listen on for clients, comma-separated, with an IP address, localhost, unix://PATH or unixs://PATH
-    LISTEN_CLIENT_URLS: Vec<ListenUrl> = Flag::new("listen-client-urls", "URLS", listen_urls).default("http://localhost:2379");
+    LISTEN_CLIENT_URLS: Vec<ListenUrl> = Flag::new("listen-client-urls", "URLS", urls::listen_urls).default("http://localhost:2379");
 
     /// URLs to listen on for HTTP clients, comma-separated. --listen-client-urls then serves gRPC only [default: none]
     LISTEN_CLIENT_HTTP_URLS: Vec<ListenUrl> =
         Flag::new("listen-client-http-urls", "URLS", |flag, text| optional_urls(flag, text, "http://0.0.0.0:2382"));
 
     /// URLs at which clients reach this member. Required with --listen-client-urls
-    ADVERTISE_CLIENT_URLS: Vec<String> = Flag::new("advertise-client-urls", "URLS", client_urls).default("http://localhost:2379");
+    ADVERTISE_CLIENT_URLS: Vec<String> = Flag::new("advertise-client-urls", "URLS", urls::client_urls).default("http://localhost:2379");
 
     /// URLs to listen on for other members
-    LISTEN_PEER_URLS: Vec<ListenUrl> = Flag::new("listen-peer-urls", "URLS", listen_urls).default("http://localhost:2380");
+    LISTEN_PEER_URLS: Vec<ListenUrl> = Flag::new("listen-peer-urls", "URLS", urls::listen_urls).default("http://localhost:2380");
 
     /// URLs at which other members reach this one
     INITIAL_ADVERTISE_PEER_URLS: Vec<String> =
-        Flag::new("initial-advertise-peer-urls", "URLS", peer_urls).default("http://localhost:2380");
+        Flag::new("initial-advertise-peer-urls", "URLS", urls::advertised_urls).default("http://localhost:2380");
 
     /// All members of the new cluster, as a=URL,b=URL,c=URL [default: this member alone]
     INITIAL_CLUSTER: String = Flag::new("initial-cluster", "MEMBERS", text);
@@ -135,8 +134,8 @@ flags! {
         Flag::new("grpc-keepalive-timeout", "DURATION", duration).default("20s").nanoseconds_in_file();
 
     /// 'basic', or 'extensive' to also measure the duration of each call
-    METRICS: MetricsKind = Flag::new("metrics", "KIND", |flag, text| {
-        choose(flag, text, &[("basic", Basic), ("extensive", Extensive)])
+    METRICS: bool = Flag::new("metrics", "KIND", |flag, text| {
+        choose(flag, text, &[("basic", false), ("extensive", true)])
     }).default("basic");
 
     /// Log a warning if an entry takes longer than this to apply
@@ -259,14 +258,15 @@ flags! {
     LOG, Some("Log") =>
 
     /// Minimum level of logged events: debug, info, warn, error, panic or fatal. Only debug builds have debug events
-    LOG_LEVEL: LogLevel = Flag::new("log-level", "LEVEL", |flag, text| {
+    LOG_LEVEL: LevelFilter = Flag::new("log-level", "LEVEL", |flag, text| {
         choose(flag, text, &[
-            ("debug", LogLevel::Debug),
-            ("info", LogLevel::Info),
-            ("warn", LogLevel::Warn),
-            ("error", LogLevel::Error),
-            ("panic", LogLevel::Panic),
-            ("fatal", LogLevel::Fatal),
+            ("debug", LevelFilter::DEBUG),
+            ("info", LevelFilter::INFO),
+            ("warn", LevelFilter::WARN),
+            ("error", LevelFilter::ERROR),
+            // etcd's names. No event is more severe than an error, and an error explains why a member stops.
+            ("panic", LevelFilter::ERROR),
+            ("fatal", LevelFilter::ERROR),
         ])
     }).default("info");
 

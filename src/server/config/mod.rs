@@ -45,6 +45,7 @@ pub use tls::Tls;
 pub use urls::{Address, ListenUrl, UrlError};
 
 use crate::api::http::cors::Origins;
+use crate::api::http::origin::Sites;
 use crate::api::metrics::jobs::WatchedJobs;
 use crate::telemetry::LogSettings;
 use holdfast_backup::new_cluster::Pause;
@@ -108,7 +109,8 @@ pub struct Config {
     /// Idle time after which the server pings a client. `None`: never.
     pub keepalive_interval: Option<Duration>,
     pub keepalive_timeout: Duration,
-    pub metrics: MetricsKind,
+    /// Whether the durations of all calls are measured too.
+    pub extensive_metrics: bool,
     /// A warning is logged if an entry takes longer to apply.
     pub slow_apply: Duration,
     pub unlock_rule: UnlockRule,
@@ -154,14 +156,6 @@ pub struct Config {
 pub enum InitialClusterState {
     New,
     Existing,
-}
-
-/// Which metrics are collected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MetricsKind {
-    Basic,
-    /// Also the durations of all calls.
-    Extensive,
 }
 
 /// The unit of the auto-compaction retention.
@@ -213,6 +207,11 @@ impl Config {
             return (timeout_ms * 3 / 4, (timeout_ms * 17).div_ceil(20));
         }
         ((timeout_ms * 3).div_ceil(10), (timeout_ms * 3).div_ceil(5))
+    }
+
+    pub(crate) fn sites(&self) -> Sites {
+        let hosts = self.allowed_hosts.as_deref().unwrap_or_default();
+        Sites::new(&self.cors, &self.advertise_client_urls, hosts)
     }
 
     fn election_timeout_ms(&self) -> u64 {

@@ -6,11 +6,12 @@ use clap::{CommandFactory, Parser};
 
 use super::args::variable;
 use super::*;
-use crate::telemetry::{LogFormat, LogLevel, LogOutput, Rotation};
+use crate::telemetry::{LogFormat, LogOutput, Rotation};
 use crate::tls::AllowedNames;
 use holdfast_base::fuzz::{mutations, pick};
 use holdfast_lock::rules::UnlockRule;
 use holdfast_lock::services::locks::MAX_TTL_SECONDS;
+use tracing::level_filters::LevelFilter;
 
 mod access;
 mod files;
@@ -91,7 +92,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             election_timeout: Duration::from_millis(1_000),
             snapshot_count: 10_000,
             log: LogSettings {
-                level: LogLevel::Info,
+                level: LevelFilter::INFO,
                 format: None,
                 outputs: vec![LogOutput::Stderr],
                 rotation: None,
@@ -106,7 +107,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             max_concurrent_streams: 100_000,
             keepalive_interval: Some(Duration::from_secs(7_200)),
             keepalive_timeout: Duration::from_secs(20),
-            metrics: MetricsKind::Basic,
+            extensive_metrics: false,
             slow_apply: Duration::from_millis(100),
             unlock_rule: UnlockRule::Strict,
             compact_when_full: None,
@@ -182,7 +183,10 @@ fn every_flag_reaches_its_setting() {
     assert_eq!(config.heartbeat_interval, Duration::from_millis(50));
     assert_eq!(config.election_timeout, Duration::from_millis(250));
     assert_eq!(config.snapshot_count, 7);
-    assert_eq!((config.log.level, config.log.format), (LogLevel::Error, Some(LogFormat::Console)));
+    assert_eq!(
+        (config.log.level, config.log.format),
+        (LevelFilter::ERROR, Some(LogFormat::Console))
+    );
     assert_eq!((config.max_request_bytes, config.max_txn_ops), (4096, 8));
     assert_eq!(config.worker_threads, 3);
     assert_eq!(config.listen_metrics[0].to_string(), "http://0.0.0.0:2381");
@@ -191,7 +195,7 @@ fn every_flag_reaches_its_setting() {
     assert_eq!(config.max_concurrent_streams, 70);
     assert_eq!(config.keepalive_interval, None);
     assert_eq!(config.keepalive_timeout, Duration::from_secs(7));
-    assert_eq!(config.metrics, MetricsKind::Extensive);
+    assert!(config.extensive_metrics);
     assert_eq!(config.slow_apply, Duration::from_secs(1));
     assert_eq!(config.unlock_rule, UnlockRule::Etcd);
     assert_eq!(config.founders_wait, Some(Duration::from_secs(20)));

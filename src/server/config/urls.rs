@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
+use super::flag::Spec;
 use holdfast_common::secrets::shown_address;
 use url::Url;
 
@@ -105,22 +106,15 @@ pub enum UrlError {
 /// # Errors
 ///
 /// If the list is empty, a URL is malformed, or two URLs cannot be listened on together.
-pub(super) fn listen_urls(
-    flag: &'static str,
-    text: &str,
-    example: &'static str,
-) -> Result<Vec<ListenUrl>, ConfigError> {
+pub(super) fn listen_urls(spec: &Spec, text: &str) -> Result<Vec<ListenUrl>, ConfigError> {
+    let (flag, example) = (spec.name, spec.default);
     let mut urls: Vec<ListenUrl> = Vec::new();
     for url in split(text) {
         let parsed = match unix(url) {
             Some(parsed) => parsed,
             None => parse(url).and_then(|parsed| parsed.to_listen()),
         };
-        let parsed = parsed.map_err(|problem| ConfigError::Url {
-            flag,
-            url: shown_address(url).into(),
-            problem,
-        })?;
+        let parsed = parsed.map_err(malformed(flag, url))?;
         if parsed.address.is_fixed() && urls.contains(&parsed) {
             continue;
         }
@@ -140,34 +134,29 @@ pub(super) fn listen_urls(
 /// # Errors
 ///
 /// If the list is empty or a URL is malformed.
-pub(super) fn advertised_urls(
-    flag: &'static str,
-    text: &str,
-    example: &'static str,
-) -> Result<Vec<String>, ConfigError> {
-    distinct(flag, text, example, |url| advertised_url(flag, url))
+pub(super) fn advertised_urls(flag: &Spec, text: &str) -> Result<Vec<String>, ConfigError> {
+    distinct(flag, text, |url| advertised_url(flag.name, url))
 }
 
 /// As [`advertised_urls`], for clients. Allows sockets on this machine, and port 0 for an address without a
 /// fixed port.
-pub(super) fn client_urls(
-    flag: &'static str,
-    text: &str,
-    example: &'static str,
-) -> Result<Vec<String>, ConfigError> {
-    distinct(flag, text, example, |url| {
+pub(super) fn client_urls(flag: &Spec, text: &str) -> Result<Vec<String>, ConfigError> {
+    distinct(flag, text, |url| {
         let parsed = match unix(url) {
             Some(parsed) => parsed.map(|url| url.to_string()),
             None => parse(url).map(|url| url.to_string()),
         };
-        parsed.map_err(|problem| ConfigError::Url { flag, url: shown_address(url).into(), problem })
+        parsed.map_err(malformed(flag.name, url))
     })
 }
 
+fn malformed(flag: &'static str, url: &str) -> impl FnOnce(UrlError) -> ConfigError {
+    move |problem| ConfigError::Url { flag, url: shown_address(url).into(), problem }
+}
+
 fn distinct(
-    flag: &'static str,
+    &Spec { name: flag, default: example, .. }: &Spec,
     text: &str,
-    example: &'static str,
     normalise: impl Fn(&str) -> Result<String, ConfigError>,
 ) -> Result<Vec<String>, ConfigError> {
     let mut urls: Vec<String> = Vec::new();
@@ -187,7 +176,7 @@ pub(super) fn advertised_url(flag: &'static str, url: &str) -> Result<String, Co
         Ok(parsed) => Ok(parsed.to_string()),
         Err(problem) => Err(problem),
     }
-    .map_err(|problem| ConfigError::Url { flag, url: shown_address(url).into(), problem })
+    .map_err(malformed(flag, url))
 }
 
 /// Whether a normalised URL requires TLS.
@@ -357,6 +346,7 @@ fn parse_host(host: &str) -> Result<Host, UrlError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::flags;
 
     fn normalised(url: &str) -> String {
         parse(url).unwrap().to_string()
@@ -411,7 +401,7 @@ mod tests {
 
     #[test]
     fn listening_needs_an_address_and_localhost_is_one() {
-        let listen = |text| listen_urls("listen-client-urls", text, "http://127.0.0.1:2379");
+        let listen = |text| listen_urls(&flags::LISTEN_CLIENT_URLS.spec, text);
         let urls = listen("http://localhost:2379, http://[::]:0,").unwrap();
         let shown: Vec<String> = urls.iter().map(ListenUrl::to_string).collect();
         assert_eq!(shown, ["http://127.0.0.1:2379", "http://[::]:0"]);
@@ -424,14 +414,14 @@ mod tests {
 
     #[test]
     fn a_socket_is_named_by_its_path() {
-        let listen = |text| listen_urls("listen-client-urls", text, "http://127.0.0.1:2379");
+        let listen = |text| listen_urls(&flags::LISTEN_CLIENT_URLS.spec, text);
         let urls = listen("unix:///run/a.sock,unixs://localhost:2379,unix:///run/a.sock").unwrap();
         let shown: Vec<String> = urls.iter().map(ListenUrl::to_string).collect();
         assert_eq!(shown, ["unix:///run/a.sock", "unixs://localhost:2379"]);
         assert_eq!(urls[1].address, Address::Unix("localhost:2379".into()));
         let refused = listen("unix://").unwrap_err().to_string();
         assert!(refused.contains("names no path"), "{refused}");
-        let advertise = |text| client_urls("advertise-client-urls", text, "http://a:2379");
+        let advertise = |text| client_urls(&flags::ADVERTISE_CLIENT_URLS.spec, text);
         let both = vec!["http://a:0".to_owned(), "unix:///run/a.sock".to_owned()];
         assert_eq!(advertise("http://a:0,unix:///run/a.sock"), Ok(both));
         assert!(matches!(advertise(""), Err(ConfigError::NoUrl { .. })));
@@ -439,7 +429,7 @@ mod tests {
 
     #[test]
     fn listeners_that_the_system_would_refuse_are_refused() {
-        let listen = |text| listen_urls("listen-client-urls", text, "http://127.0.0.1:2379");
+        let listen = |text| listen_urls(&flags::LISTEN_CLIENT_URLS.spec, text);
         for text in
             ["http://127.0.0.1:2379,http://0.0.0.0:2379", "http://[::]:2379,http://[::1]:2379"]
         {
@@ -460,7 +450,7 @@ mod tests {
 
     #[test]
     fn advertised_urls_name_a_port_and_differ() {
-        let advertise = |text| advertised_urls("advertise-client-urls", text, "http://a:2379");
+        let advertise = |text| advertised_urls(&flags::ADVERTISE_CLIENT_URLS.spec, text);
         assert_eq!(
             advertise("http://a:1,http://b:1/"),
             Ok(vec!["http://a:1".into(), "http://b:1".into()])

@@ -117,24 +117,13 @@ pub(super) fn list(_: &Spec, text: &str) -> Result<Vec<String>, ConfigError> {
     Ok(urls::split(text).map(str::to_owned).collect())
 }
 
-pub(super) fn listen_urls(flag: &Spec, text: &str) -> Result<Vec<ListenUrl>, ConfigError> {
-    urls::listen_urls(flag.name, text, flag.default)
-}
-
 pub(super) fn optional_urls(
     flag: &Spec,
     text: &str,
     example: &'static str,
 ) -> Result<Vec<ListenUrl>, ConfigError> {
-    if text.is_empty() { Ok(Vec::new()) } else { urls::listen_urls(flag.name, text, example) }
-}
-
-pub(super) fn client_urls(flag: &Spec, text: &str) -> Result<Vec<String>, ConfigError> {
-    urls::client_urls(flag.name, text, flag.default)
-}
-
-pub(super) fn peer_urls(flag: &Spec, text: &str) -> Result<Vec<String>, ConfigError> {
-    urls::advertised_urls(flag.name, text, flag.default)
+    let flag = Spec { default: example, ..*flag };
+    if text.is_empty() { Ok(Vec::new()) } else { urls::listen_urls(&flag, text) }
 }
 
 /// The name is used in `--initial-cluster`, which is split at commas and equals signs, and trimmed.

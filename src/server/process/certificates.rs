@@ -12,6 +12,7 @@ use super::{ServerError, check, on_another_thread};
 use crate::config::Config;
 use crate::tls::{Acceptor, Connector, Expiry, RELOAD_INTERVAL, SelfSigned, Side};
 use holdfast_base::clock::Clock;
+use holdfast_base::sync::locked;
 use holdfast_base::sync::until_true;
 use holdfast_node::{CertificateExpiry, Node};
 
@@ -99,8 +100,8 @@ impl Certificates {
                     () = until_true(&mut stopping) => return,
                 }
                 self.reload().await;
-                node.certificates
-                    .set_refused_files(self.ports.iter().any(|port| !port.refused.is_empty()));
+                let has_refused_files = self.ports.iter().any(|port| !port.refused.is_empty());
+                locked(&node.certificates).has_refused_files = has_refused_files;
                 pause = self.publish(&node);
             }
         });
@@ -138,7 +139,7 @@ impl Certificates {
             expires_at: expiry.expires_at,
             warn_at: expiry.warn_at,
         });
-        node.certificates.set_certificates(published.collect());
+        locked(&node.certificates).expiries = published.collect();
         let origins = self.ports[0].origins.as_ref();
         node.drift.set_foreign_certificate(origins.is_some_and(|it| it.on_disk.is_foreign));
         let left = in_use.values().filter_map(|expiry| expiry.expires_at.checked_sub(now)).min();

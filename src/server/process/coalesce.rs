@@ -8,7 +8,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Buffered bytes are written before they exceed this limit.
 const MAX_BYTES: usize = 64 << 10;
@@ -21,7 +21,7 @@ const MAX_IDLE_BUFFER_BYTES: usize = 1 << 10;
 
 /// A connection that writes on the last flush, or when its buffer is full.
 pub struct CoalescedWrites<S> {
-    connection: S,
+    stream: S,
     buffer: Vec<u8>,
     /// How many bytes of the buffer are written.
     written: usize,
@@ -31,8 +31,8 @@ pub struct CoalescedWrites<S> {
 }
 
 impl<S> CoalescedWrites<S> {
-    pub fn new(connection: S) -> CoalescedWrites<S> {
-        CoalescedWrites { connection, buffer: Vec::new(), written: 0, writes: 0, was_full: false }
+    pub fn new(stream: S) -> CoalescedWrites<S> {
+        CoalescedWrites { stream, buffer: Vec::new(), written: 0, writes: 0, was_full: false }
     }
 }
 
@@ -40,7 +40,7 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < self.buffer.len() {
             let rest = &self.buffer[self.written..];
-            match ready!(Pin::new(&mut self.connection).poll_write(context, rest))? {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, rest))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 bytes => self.written += bytes,
             }
@@ -55,13 +55,7 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for CoalescedWrites<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.connection).poll_read(context, buffer)
-    }
+    holdfast_base::delegate_to_stream!(AsyncRead);
 }
 
 // `is_write_vectored` stays false, its default. Then the library copies all frames below 1 KiB into its buffer,
@@ -93,13 +87,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<S> {
             return Poll::Ready(Ok(()));
         }
         ready!(this.poll_drain(context))?;
-        Pin::new(&mut this.connection).poll_flush(context)
+        Pin::new(&mut this.stream).poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_drain(context))?;
-        Pin::new(&mut this.connection).poll_shutdown(context)
+        Pin::new(&mut this.stream).poll_shutdown(context)
     }
 }
 
@@ -145,7 +139,7 @@ mod tests {
             }
             gathered.flush().await.unwrap();
         }
-        gathered.connection.writes.iter().map(Vec::len).collect()
+        gathered.stream.writes.iter().map(Vec::len).collect()
     }
 
     #[tokio::test]
@@ -167,7 +161,7 @@ mod tests {
             assert!(gathered.buffer.len() <= MAX_BYTES);
         }
         gathered.shutdown().await.unwrap();
-        assert!(gathered.connection.writes.concat() == sent);
+        assert!(gathered.stream.writes.concat() == sent);
         assert!(gathered.buffer.capacity() <= MAX_IDLE_BUFFER_BYTES);
     }
 }

@@ -15,7 +15,7 @@ use super::check::{Findings, sides};
 use super::on_another_thread;
 use crate::config::{Config, InitialClusterState, flags};
 use crate::tls::Side;
-use holdfast_base::clock::{Clock, SystemClock, time_to_aligned_tick};
+use holdfast_base::clock::{Clock, SystemClock};
 use holdfast_base::sync::until_true;
 use holdfast_base::vfs::{OsVfs, replace_file};
 use holdfast_node::{ClusterFacts, DataDir, Drift, Expectations, Node, fetch_members, ping_anew};
@@ -57,7 +57,7 @@ pub(super) fn watch(config: &Config, node: Arc<Node>, dial: Arc<dyn Dial>) {
 }
 
 async fn next_tick(node: &Node) {
-    tokio::time::sleep(time_to_aligned_tick(node.clock().as_ref(), INTERVAL)).await;
+    tokio::time::sleep(node.replica.time_to_tick(INTERVAL)).await;
 }
 
 async fn keep_file(node: &Node, file: PathBuf) {

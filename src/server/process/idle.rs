@@ -62,7 +62,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_idle_only_without_locks() {
         let stream = Tracked::from_peer(tokio::io::empty(), None);
-        let lifetime = stream.connection().lifetime.unwrap();
+        let lifetime = stream.connection.lifetime.clone().unwrap();
         let lock = tokio::spawn(lifetime.clone().carry_lock());
         let mut idle = IdleTimer(Some(lifetime)).sleep(Duration::from_secs(30));
         timeout(Duration::from_secs(1_000), &mut idle).await.unwrap_err();

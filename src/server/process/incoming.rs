@@ -108,7 +108,7 @@ pub fn incoming(
 
 fn plain(stream: Plain) -> Connection {
     let peer = peer(&stream);
-    tracked(PlainOrTls::Left(stream), peer)
+    FrameFilter::new(PlainOrTls::Left(stream)).tracked(peer)
 }
 
 /// The address of a TCP client, with IPv4-mapped addresses converted to IPv4. `None` for a Unix socket.
@@ -159,16 +159,8 @@ async fn handshake(stream: Plain, tls: &Acceptor, allows_plain: bool) -> io::Res
     }
     let peer = peer(&stream);
     let accepted = tls.accept(stream).await?;
-    Ok(tracked(PlainOrTls::Right(Box::new(accepted.stream)), peer).with_tls(accepted.user))
-}
-
-fn tracked(wire: PlainOrTls, peer: Option<SocketAddr>) -> Connection {
-    let stream = FrameFilter::new(wire);
-    let (round_trip, grant_tracker) = (stream.round_trip(), stream.grant_tracker());
-    let backlog = stream.backlog();
-    Tracked::from_peer(stream, peer)
-        .with_filter_state(round_trip, grant_tracker)
-        .with_backlog(backlog)
+    let stream = FrameFilter::new(PlainOrTls::Right(Box::new(accepted.stream)));
+    Ok(stream.tracked(peer).with_tls(accepted.user))
 }
 
 /// Waits for the first byte and leaves it in the socket.

@@ -16,8 +16,7 @@ use tonic::service::Routes;
 
 use super::metrics_ports::MetricsPorts;
 use super::peer_routes::peer_routes;
-use super::service_manager::{self, State};
-use super::settings::api_options;
+use super::service_manager;
 use super::transport::{Incoming, Transport};
 use super::{ServerError, founded};
 use crate::api::Api;
@@ -75,23 +74,21 @@ impl<S: Stream + 'static> Server<S> {
         metrics: MetricsPorts,
     ) -> Server<S> {
         member.node.intake.set_default_session_ttl_seconds(config.default_session_ttl_seconds);
-        let api = Api::new(member.node.clone(), api_options(config))
-            .with_jobs(config.watched_jobs.clone());
+        let api = Api::new(member.node.clone(), config).with_jobs();
         let metrics = metrics.hand_over(&api);
         let mut peers = Transport::for_peers();
         peers.serve(ports.peers, &peer_routes(&member, config.tls.peers.as_ref()));
+        let mut transport =
+            Transport::for_clients(config, member.node.memory_guard.client_budget().clone());
+        transport.scheduler = Some(member.node.replica.scheduler().clone());
+        transport.audience = Some(member.node.replica.traffic().audience.clone());
         let clients = ClientSide {
             node: member.node.clone(),
             api,
             urls: config.advertise_client_urls.join(","),
             grpc_ports: ports.clients,
             http_ports: ports.http,
-            transport: Transport::for_clients(
-                config,
-                member.node.memory_guard.client_budget().clone(),
-            )
-            .with_scheduler(member.node.replica.scheduler().clone())
-            .with_audience(member.node.replica.traffic().audience.clone()),
+            transport,
             founded_mark: founded::missing_mark(config),
             is_ready: false,
         };
@@ -142,7 +139,7 @@ impl<S: Stream + 'static> Server<S> {
 
     pub(super) async fn shut_down(mut self) {
         tracing::info!("stopping");
-        service_manager::notify(State::Stopping);
+        service_manager::notify("STOPPING=1\n");
         let node = &self.member.node;
         node.intake.set_welcomes_sessions(false);
         node.leadership.leave().await;
@@ -229,7 +226,7 @@ impl<S: Stream + 'static> ClientSide<S> {
         self.is_ready = true;
         // A script that restarts one member after another continues when the service manager reports this one as started.
         node.caught_up().await?;
-        service_manager::notify(State::Ready);
+        service_manager::notify("READY=1\n");
         Ok(())
     }
 

@@ -191,13 +191,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for MeteredRequest<B> {
         Poll::Ready(frame)
     }
 
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    holdfast_base::delegate_to_body!();
 }
 
 /// The body of a response. Its frames count until the library drops them.
@@ -211,30 +205,16 @@ pub struct MeteredResponse<B> {
 }
 
 impl<B> MeteredResponse<B> {
-    fn new(body: B, memory: CallMemory, is_grpc: bool) -> MeteredResponse<B> {
-        MeteredResponse {
-            body: Some(body),
-            memory,
-            unsent: Unsent::default(),
-            is_grpc,
-            _attendance: None,
-        }
-    }
-
     /// Wraps the body of `response`. Every response passes here, so this also gives its status etcd's form.
     pub(crate) fn wrap(
-        mut response: Response<B>,
+        mut response: Response<Option<B>>,
         memory: CallMemory,
         is_grpc: bool,
+        _attendance: Option<Attendance>,
     ) -> Response<MeteredResponse<B>> {
         match_etcd(response.headers_mut());
-        response.map(|body| MeteredResponse::new(body, memory, is_grpc))
-    }
-
-    /// Keeps `attendance` until the response has ended.
-    pub(crate) fn keeping(mut self, attendance: Option<Attendance>) -> MeteredResponse<B> {
-        self._attendance = attendance;
-        self
+        let unsent = Unsent::default();
+        response.map(|body| MeteredResponse { body, memory, unsent, is_grpc, _attendance })
     }
 
     /// Ends the response. A frame of gRPC has whole messages, so a status can follow the previous one.

@@ -8,7 +8,6 @@ use axum::extract::Request;
 use tonic::service::Routes;
 use tower::ServiceExt as _;
 
-use super::settings::sites;
 use super::transport::{Incoming, Transport};
 use crate::api::{self, Api};
 use crate::config::Config;
@@ -36,7 +35,7 @@ impl MetricsPorts {
             member.get().unwrap_or(&starting).clone().oneshot(request)
         });
         let mut transport = Transport::for_clients(config, Budget::fixed(BUDGET_BYTES));
-        transport.serve(listeners, &Routes::from(sites(config).restrict(current)));
+        transport.serve(listeners, &Routes::from(config.sites().restrict(current)));
         MetricsPorts { transport, routes }
     }
 

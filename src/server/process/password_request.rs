@@ -20,7 +20,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::on_another_thread;
-use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_base::sync::until_true;
 use holdfast_node::Node;
 use holdfast_state_machine::PasswordHash;
@@ -104,7 +103,7 @@ pub(super) fn watch(data_dir: &Path, node: Arc<Node>) {
         let serve_all = async {
             let mut has_failed = false;
             loop {
-                sleep(time_to_aligned_tick(node.clock().as_ref(), INTERVAL)).await;
+                sleep(node.replica.time_to_tick(INTERVAL)).await;
                 let served = serve(Arc::clone(&data_dir), &node).await;
                 if let (Err(error), false) = (&served, has_failed) {
                     tracing::warn!(file = FILE, %error, "cannot serve a request for a new password in the data directory");

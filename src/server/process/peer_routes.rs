@@ -1,5 +1,6 @@
 //! The services for other members, and the checks in front of them.
 
+use std::sync::Arc;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tower::util::MapRequestLayer;
@@ -18,10 +19,10 @@ use holdfast_messages::pb::peer::reports_server::ReportsServer;
 use holdfast_messages::pb::peer::sessions_server::SessionsServer;
 use holdfast_node::report::ReportService;
 use holdfast_node::{ForwardService, IntroductionService, MembersService, RunningMember};
-use holdfast_raft::frame::MAX_FRAME_BYTES;
 use holdfast_raft::incarnation::Purpose;
 use holdfast_raft::links::PeerCheck;
-use holdfast_raft::traffic::Incoming;
+use holdfast_raft::traffic::{Incoming, Traffic};
+use holdfast_raft::with_frame_limits;
 
 const PING_PATH: &str = "/holdfast.peer.v1.Membership/Ping";
 
@@ -31,45 +32,31 @@ pub fn peer_routes(member: &RunningMember, tls: Option<&ServerTls>) -> Routes {
     let check = PeerCheck {
         cluster: identity.cluster_id,
         member: identity.member_id,
-        retired: member.node.retired().clone(),
+        retired: member.node.replica.shared.retired.clone(),
         incarnation: member.node.incarnation().clone(),
         purpose: Purpose::Other,
     };
     let check_raft = PeerCheck { purpose: Purpose::Leadership, ..check.clone() };
-    let raft = RaftServer::from_arc(member.peer_service.clone())
-        .max_decoding_message_size(MAX_FRAME_BYTES)
-        .max_encoding_message_size(MAX_FRAME_BYTES);
-    let forward = ForwardServer::new(ForwardService { node: member.node.clone() })
-        .max_decoding_message_size(MAX_FRAME_BYTES)
-        .max_encoding_message_size(MAX_FRAME_BYTES);
-    let queue = QueueServer::new(QueueService { node: member.node.clone() })
-        .max_decoding_message_size(MAX_FRAME_BYTES)
-        .max_encoding_message_size(MAX_FRAME_BYTES);
-    let sessions = SessionsServer::new(ForwardedSessions { node: member.node.clone() })
-        .max_decoding_message_size(MAX_FRAME_BYTES)
-        .max_encoding_message_size(MAX_FRAME_BYTES);
-    let membership = MembershipServer::new(MembersService { node: member.node.clone() });
-    let reports = ReportsServer::new(ReportService { node: member.node.clone() });
-    let introduction = IntroductionServer::new(IntroductionService { node: member.node.clone() });
+    let node = || member.node.clone();
+    let raft = with_frame_limits!(RaftServer::from_arc(member.peer_service.clone()));
+    let forward = with_frame_limits!(ForwardServer::new(ForwardService { node: node() }));
+    let queue = with_frame_limits!(QueueServer::new(QueueService { node: node() }));
+    let sessions = with_frame_limits!(SessionsServer::new(ForwardedSessions { node: node() }));
+    let membership = MembershipServer::new(MembersService { node: node() });
+    let reports = ReportsServer::new(ReportService { node: node() });
+    let introduction = IntroductionServer::new(IntroductionService { node: node() });
     let traffic = member.node.replica.traffic();
-    let checked = |check: PeerCheck| tonic::service::InterceptorLayer::new(check);
-    let raft = Incoming::new(raft, traffic.clone());
-    let node = member.node.clone();
+    let (raft, node) = (Incoming { service: raft, traffic: traffic.clone() }, node());
     let raft = InterceptedService::new(raft, move |request: tonic::Request<()>| {
         node.members.check_candidate(request.metadata())?;
         Ok(request)
     });
-    let forward = Incoming::new(forward, traffic.clone());
-    let queue = Incoming::new(queue, traffic.clone());
-    let sessions = Incoming::new(sessions, traffic.clone());
-    let membership = Incoming::new(membership, traffic.clone());
-    let reports = Incoming::new(reports, traffic.clone());
-    let routes = Routes::new(tower::Layer::layer(&checked(check_raft), raft))
-        .add_service(tower::Layer::layer(&checked(check.clone()), forward))
-        .add_service(tower::Layer::layer(&checked(check.clone()), queue))
-        .add_service(tower::Layer::layer(&checked(check.clone()), sessions))
-        .add_service(tower::Layer::layer(&checked(check.clone()), reports))
-        .add_service(tower::Layer::layer(&checked(check), membership))
+    let routes = Routes::new(InterceptedService::new(raft, check_raft))
+        .add_service(guarded(forward, traffic, &check))
+        .add_service(guarded(queue, traffic, &check))
+        .add_service(guarded(sessions, traffic, &check))
+        .add_service(guarded(reports, traffic, &check))
+        .add_service(guarded(membership, traffic, &check))
         // This service takes unsigned calls: a joining member cannot sign yet.
         .add_service(introduction);
     let unknown = async |uri: http::Uri| {
@@ -77,6 +64,14 @@ pub fn peer_routes(member: &RunningMember, tls: Option<&ServerTls>) -> Routes {
     };
     let router = routes.into_axum_router().fallback(unknown);
     Routes::from(with_ping_examination(router, member, tls))
+}
+
+fn guarded<S>(
+    service: S,
+    traffic: &Arc<Traffic>,
+    check: &PeerCheck,
+) -> InterceptedService<Incoming<S>, PeerCheck> {
+    InterceptedService::new(Incoming { service, traffic: traffic.clone() }, check.clone())
 }
 
 /// Shows the node each ping, including those of other clusters, which [`PeerCheck`] then refuses.

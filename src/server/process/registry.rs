@@ -2,8 +2,6 @@
 //!
 //! A founder has nothing else to do, so each call tries the endpoints in turn until one answers or refuses it.
 
-use std::error::Error;
-use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
 use crate::config::Registry;
-use crate::tls::{Dialer, OptionsError, TlsOptions};
+use crate::tls::{Dialer, OptionsError};
 use holdfast_common::secrets::{has_secret, shown_address};
 use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
@@ -23,6 +21,7 @@ use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast_messages::pb::etcdserverpb::{AuthenticateRequest, PutRequest, RangeRequest};
 use holdfast_messages::pb::mvccpb::KeyValue;
 use holdfast_raft::dial::Dial;
+use holdfast_raft::links::root_cause;
 
 /// The pause before the next endpoint is tried.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -54,14 +53,7 @@ pub struct RegistryClient {
 impl RegistryClient {
     /// The first call opens the connection.
     pub fn open(registry: &Registry) -> Result<RegistryClient, ClientError> {
-        let tls = TlsOptions {
-            cacert: registry.cacert.clone(),
-            cert: registry.cert.clone(),
-            key: registry.key.clone(),
-            insecure_skip_tls_verify: registry.skip_verify,
-            insecure_transport: Some(registry.insecure_transport),
-        };
-        let (urls, dialer) = tls.open(&registry.endpoints)?;
+        let (urls, dialer) = registry.tls.open(&registry.endpoints)?;
         // A misplaced secret must not reach the name server.
         let parse = |url: String| match url.parse() {
             Ok(parsed) if !has_secret(&url) => Ok(parsed),
@@ -121,10 +113,9 @@ impl RegistryClient {
                     return Err(ClientError::Refused(status));
                 }
                 Err(status) => {
-                    let cause = successors(status.source(), |it| (*it).source()).last();
-                    let error = cause.map_or(status.message().to_owned(), ToString::to_string);
                     tracing::warn!(
-                        endpoint = %self.urls[0], error,
+                        endpoint = %self.urls[0],
+                        error = root_cause(&status),
                         "the cluster in --discovery-endpoints does not respond; retrying"
                     );
                 }

@@ -4,14 +4,8 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-#[derive(Debug, Clone, Copy)]
-pub enum State {
-    Ready,
-    Stopping,
-}
-
 /// Sends `state` to the socket in `NOTIFY_SOCKET`. Does nothing without that variable.
-pub fn notify(state: State) {
+pub fn notify(state: &str) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
         return;
     };
@@ -20,12 +14,8 @@ pub fn notify(state: State) {
     }
 }
 
-fn send(name: &OsStr, state: State) -> io::Result<()> {
-    let message: &[u8] = match state {
-        State::Ready => b"READY=1\n",
-        State::Stopping => b"STOPPING=1\n",
-    };
-    UnixDatagram::unbound()?.send_to_addr(message, &address(name)?).map(|_| ())
+fn send(name: &OsStr, state: &str) -> io::Result<usize> {
+    UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address(name)?)
 }
 
 /// A path, or after `@` a name in the abstract namespace.
@@ -49,7 +39,7 @@ mod tests {
         let abstract_name = format!("@holdfast-notify-{}", std::process::id()).into();
         for name in [path, abstract_name] {
             let socket = UnixDatagram::bind_addr(&address(&name).unwrap()).unwrap();
-            send(&name, State::Ready).unwrap();
+            send(&name, "READY=1\n").unwrap();
             let mut message = [0; 64];
             let length = socket.recv(&mut message).unwrap();
             assert_eq!(&message[..length], b"READY=1\n", "{name:?}");

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use crate::api;
-use crate::api::http::origin::Sites;
-use crate::config::{Config, InitialClusterState, MetricsKind, member_id};
+use crate::config::{Config, InitialClusterState, member_id};
 use holdfast_node::{Settings, Sizes};
 use holdfast_raft::replica::{Identity, Limits};
 use holdfast_raft::types::PeerNode;
@@ -59,22 +57,4 @@ pub fn settings(config: &Config) -> Settings {
         holds_version: config.holds_version,
         lock_prefixes: config.lock_prefixes.clone(),
     }
-}
-
-pub fn api_options(config: &Config) -> api::Options {
-    api::Options {
-        progress_interval: config.progress_interval,
-        extensive_metrics: config.metrics == MetricsKind::Extensive,
-        unlock_rule: config.unlock_rule,
-        tls_between_members: config.tls.outgoing.is_some(),
-        json: config.json,
-        ui: config.ui,
-        sites: sites(config),
-        allowed_hosts: config.allowed_hosts.clone(),
-    }
-}
-
-pub(super) fn sites(config: &Config) -> Sites {
-    let hosts = config.allowed_hosts.as_deref().unwrap_or_default();
-    Sites::new(&config.cors, &config.advertise_client_urls, hosts)
 }

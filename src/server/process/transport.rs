@@ -74,9 +74,9 @@ pub struct Transport {
     /// `None` for other members, whose messages have their own limits.
     budget: Option<Arc<Budget>>,
     /// `None` for other members, which never wait for clients, and for the ports of metrics and probes.
-    scheduler: Option<Arc<Scheduler>>,
+    pub scheduler: Option<Arc<Scheduler>>,
     /// `None` in the same cases.
-    audience: Option<Arc<Audience>>,
+    pub audience: Option<Arc<Audience>>,
 }
 
 /// Runs the calls of a connection as its work.
@@ -104,14 +104,6 @@ impl Transport {
             .keep_alive_interval(config.keepalive_interval)
             .keep_alive_timeout(config.keepalive_timeout);
         transport
-    }
-
-    pub fn with_scheduler(self, scheduler: Arc<Scheduler>) -> Transport {
-        Transport { scheduler: Some(scheduler), ..self }
-    }
-
-    pub(crate) fn with_audience(self, audience: Arc<Audience>) -> Transport {
-        Transport { audience: Some(audience), ..self }
     }
 
     pub fn for_peers() -> Transport {
@@ -156,7 +148,7 @@ impl Transport {
             + Send
             + 'static,
         T::Future: Send + Unpin,
-        B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Default + Send + Unpin + 'static,
+        B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
         for mut incoming in listeners {
             let (builder, services) = (self.builder.clone(), services.clone());
@@ -173,13 +165,14 @@ impl Transport {
                         Ok(stream) => {
                             let (builder, services) = (builder.clone(), services.clone());
                             let closing = closing.child_token();
-                            let eviction = stream.eviction();
-                            let peer = stream.connection().peer;
-                            let account =
-                                budget.as_ref().map(|it| Account::open(it, peer, stream.backlog()));
+                            let eviction = stream.eviction.as_deref().cloned();
+                            let peer = stream.connection.peer;
+                            let account = budget
+                                .as_ref()
+                                .map(|it| Account::open(it, peer, stream.backlog.clone()));
                             let flow =
                                 scheduler.as_ref().zip(account.as_ref()).map(|(it, account)| {
-                                    it.connection_flow(&stream.connection().peer_address(), account)
+                                    it.connection_flow(&stream.connection.peer_address(), account)
                                 });
                             let serving = serve_connection(
                                 builder,
@@ -248,13 +241,14 @@ async fn serve_connection<S, T, B>(
     S: Stream + 'static,
     T: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone,
     T::Future: Send + Unpin + 'static,
-    B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Default + Send + Unpin + 'static,
+    B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
 {
-    let connection = stream.connection();
+    let connection = stream.connection.clone();
     builder.http1().timer(IdleTimer(connection.lifetime.clone()));
-    let backlog = account.is_some().then(|| stream.backlog());
-    let mut meter =
-        account.as_ref().map(|it| ConnectionMeter::new(it, stream.backlog(), connection.is_secure));
+    let backlog = account.is_some().then(|| stream.backlog.clone());
+    let mut meter = account
+        .as_ref()
+        .map(|it| ConnectionMeter::new(it, stream.backlog.clone(), connection.is_secure));
     let has_ended = Arc::new(AtomicBool::new(false));
     let ending = has_ended.clone();
     let service = hyper::service::service_fn(move |mut request: Request<hyper::body::Incoming>| {
@@ -266,7 +260,7 @@ async fn serve_connection<S, T, B>(
         let has_ended = (account.is_some() && purpose == Purpose::Other).then(|| has_ended.clone());
         let is_grpc = request_head::is_grpc(request.headers());
         if let Some(refusal) = request_head::refusal(&request) {
-            let refusal = MeteredResponse::wrap(refusal, memory, is_grpc);
+            let refusal = MeteredResponse::wrap(refusal, memory, is_grpc, None);
             return future::ok::<_, Infallible>(refusal).left_future();
         }
         request
@@ -284,22 +278,18 @@ async fn serve_connection<S, T, B>(
             // hyper would notice only after the next step, and thousands of calls may wait for theirs.
             if has_ended.as_ref().is_some_and(|it| it.load(Ordering::Relaxed)) {
                 let refusal = Status::cancelled("the connection has ended").into_http();
-                return Poll::Ready(Ok(MeteredResponse::wrap(
-                    refusal,
-                    CallMemory::default(),
-                    is_grpc,
-                )));
+                let refusal = MeteredResponse::wrap(refusal, CallMemory::default(), is_grpc, None);
+                return Poll::Ready(Ok(refusal));
             }
             // Poll the service first, so that its own deadline error takes precedence.
             let Ok(response) = ready!(match (response.poll_unpin(context), &mut deadline) {
                 (Poll::Pending, Some(deadline)) => deadline
                     .poll_unpin(context)
                     .map(|()| Ok(Status::cancelled("Timeout expired").into_http())),
-                (polled, _) => polled,
+                (polled, _) => polled.map_ok(|response| response.map(Some)),
             });
             let memory = std::mem::take(&mut memory);
-            let response = MeteredResponse::wrap(response, memory, is_grpc);
-            Poll::Ready(Ok(response.map(|body| body.keeping(attendance.take()))))
+            Poll::Ready(Ok(MeteredResponse::wrap(response, memory, is_grpc, attendance.take())))
         })
         .right_future()
     });

@@ -30,32 +30,6 @@ pub(crate) use outputs::reopen_files;
 pub use outputs::{LogOutput, Rotation};
 use repeats::Repeats;
 
-/// The minimum severity of logged events, with etcd's names.
-///
-/// No event is more severe than an error, and an error explains why a member stops. So `Panic` and `Fatal` log
-/// the same events as `Error`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum LogLevel {
-    Debug,
-    #[default]
-    Info,
-    Warn,
-    Error,
-    Panic,
-    Fatal,
-}
-
-impl LogLevel {
-    fn filter(self) -> LevelFilter {
-        match self {
-            LogLevel::Debug => LevelFilter::DEBUG,
-            LogLevel::Info => LevelFilter::INFO,
-            LogLevel::Warn => LevelFilter::WARN,
-            LogLevel::Error | LogLevel::Panic | LogLevel::Fatal => LevelFilter::ERROR,
-        }
-    }
-}
-
 /// The format of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
@@ -68,7 +42,8 @@ pub enum LogFormat {
 /// The log settings of a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSettings {
-    pub level: LogLevel,
+    /// The minimum severity of logged events.
+    pub level: LevelFilter,
     /// `None`: the console format if all outputs are terminals, otherwise JSON.
     pub format: Option<LogFormat>,
     pub outputs: Vec<LogOutput>,
@@ -111,7 +86,7 @@ pub fn init(settings: &LogSettings, clock: Arc<dyn Clock>) -> Result<(), TryInit
     for error in failures {
         tracing::warn!(%error, "cannot write to --log-outputs; logging to standard error instead");
     }
-    if level.filter() > STATIC_MAX_LEVEL {
+    if level > STATIC_MAX_LEVEL {
         tracing::warn!(
             built_in = %STATIC_MAX_LEVEL,
             "this build contains no log messages of the requested level; use a debug build"
@@ -129,16 +104,16 @@ fn default_format(outputs: &[LogOutput]) -> LogFormat {
     if outputs.iter().all(is_terminal) { LogFormat::Console } else { LogFormat::Json }
 }
 
-fn targets(level: LogLevel) -> Targets {
+fn targets(level: LevelFilter) -> Targets {
     // openraft prints its internal state, mostly during normal recoveries. Holdfast reports in its own words what
     // concerns an operator: unreachable members, changes of leader, and faults.
-    let openraft = if level == LogLevel::Debug { LevelFilter::WARN } else { LevelFilter::OFF };
+    let openraft = if level == LevelFilter::DEBUG { LevelFilter::WARN } else { LevelFilter::OFF };
     Targets::new()
-        .with_default(level.filter().min(LevelFilter::WARN))
+        .with_default(level.min(LevelFilter::WARN))
         // A target is a prefix, and the names of all our crates begin with this one.
-        .with_target("holdfast", level.filter())
+        .with_target("holdfast", level)
         // sled warns if the program `sync` is missing. `sled_store/sled.rs` does that job itself.
-        .with_target("sled", level.filter().min(LevelFilter::ERROR))
+        .with_target("sled", level.min(LevelFilter::ERROR))
         // Its thread reports the closing of the database as an error. A real one fails the next write too.
         .with_target("sled::metadata_store", LevelFilter::OFF)
         .with_target("openraft", openraft)
@@ -227,13 +202,13 @@ mod tests {
     use holdfast_base::types::CHANGE;
 
     /// Returns the output of `log`, at 2024-02-29T23:59:59.007Z.
-    fn logged(level: LogLevel, format: LogFormat, log: impl FnOnce()) -> String {
+    fn logged(level: LevelFilter, format: LogFormat, log: impl FnOnce()) -> String {
         logged_over_time(level, format, |_| log())
     }
 
     /// Like [`logged`]. `events` receives a function that lets seconds pass.
     fn logged_over_time(
-        level: LogLevel,
+        level: LevelFilter,
         format: LogFormat,
         events: impl FnOnce(&dyn Fn(u64)),
     ) -> String {
@@ -254,7 +229,7 @@ mod tests {
 
     /// The messages and fields of `events`.
     fn collapsed(events: impl FnOnce(&dyn Fn(u64))) -> Vec<String> {
-        let text = logged_over_time(LogLevel::Info, LogFormat::Console, events);
+        let text = logged_over_time(LevelFilter::INFO, LogFormat::Console, events);
         text.lines().map(|line| line.splitn(4, '\t').last().unwrap().replace('\t', " ")).collect()
     }
 
@@ -308,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_json_line_has_the_four_keys_and_then_the_fields() {
-        let line = logged(LogLevel::Info, LogFormat::Json, || {
+        let line = logged(LevelFilter::INFO, LogFormat::Json, || {
             tracing::info!(
                 member = %"4d",
                 peers = 3u64,
@@ -335,7 +310,7 @@ mod tests {
 
     #[test]
     fn whatever_is_logged_stays_one_json_object_on_one_line() {
-        let line = logged(LogLevel::Info, LogFormat::Json, || {
+        let line = logged(LevelFilter::INFO, LogFormat::Json, || {
             tracing::warn!(
                 key = "a\"b\nc\u{1}",
                 level = "mine",
@@ -358,7 +333,7 @@ mod tests {
     fn no_unprintable_character_reaches_the_log() {
         for format in [LogFormat::Json, LogFormat::Console] {
             let text = "größe\x7f\u{9B}\u{2028}\u{202E}";
-            let line = logged(LogLevel::Info, format, || tracing::warn!(user = text, "{text}"));
+            let line = logged(LevelFilter::INFO, format, || tracing::warn!(user = text, "{text}"));
             assert!(line.replace("größe", "").is_ascii() && !line.contains('\x7f'), "{line:?}");
             assert_eq!(line.matches("größe").count(), 2);
         }
@@ -369,7 +344,7 @@ mod tests {
         #[derive(Debug, thiserror::Error)]
         #[error("cannot sync the log")]
         struct Outer(#[source] io::Error);
-        let line = logged(LogLevel::Info, LogFormat::Json, || {
+        let line = logged(LevelFilter::INFO, LogFormat::Json, || {
             let error = Outer(io::Error::other("disk on fire"));
             tracing::error!(error = &error as &(dyn std::error::Error + 'static), "stopping");
         });
@@ -379,7 +354,7 @@ mod tests {
     #[test]
     fn tokens_and_passwords_are_never_printed() {
         for format in [LogFormat::Json, LogFormat::Console] {
-            let line = logged(LogLevel::Info, format, || {
+            let line = logged(LevelFilter::INFO, format, || {
                 tracing::info!(auth_token = "hunter2.4", password = ?"hunter2", user = "u", "login");
             });
             assert!(!line.contains("hunter2"), "{line}");
@@ -389,7 +364,7 @@ mod tests {
 
     #[test]
     fn a_console_line_separates_its_columns_with_tabs() {
-        let line = logged(LogLevel::Info, LogFormat::Console, || {
+        let line = logged(LevelFilter::INFO, LogFormat::Console, || {
             tracing::info!(peers = 3u64, "ready\nforged line");
         });
         let columns: Vec<&str> = line.split('\t').collect();
@@ -401,7 +376,7 @@ mod tests {
 
     #[test]
     fn libraries_log_only_warnings_and_errors_and_openraft_nothing() {
-        let lines = logged(LogLevel::Info, LogFormat::Json, || {
+        let lines = logged(LevelFilter::INFO, LogFormat::Json, || {
             tracing::info!("ours");
             tracing::info!(target: "h2", "chatter");
             tracing::warn!(target: "h2", "theirs");
@@ -426,11 +401,9 @@ mod tests {
             .collect::<String>()
         };
         let can_debug = STATIC_MAX_LEVEL >= LevelFilter::DEBUG;
-        assert_eq!(lines(LogLevel::Debug), if can_debug { "diwes" } else { "iwes" });
-        assert_eq!(lines(LogLevel::Info), "iwes");
-        assert_eq!(lines(LogLevel::Warn), "wes");
-        for severe in [LogLevel::Error, LogLevel::Panic, LogLevel::Fatal] {
-            assert_eq!(lines(severe), "es");
-        }
+        assert_eq!(lines(LevelFilter::DEBUG), if can_debug { "diwes" } else { "iwes" });
+        assert_eq!(lines(LevelFilter::INFO), "iwes");
+        assert_eq!(lines(LevelFilter::WARN), "wes");
+        assert_eq!(lines(LevelFilter::ERROR), "es");
     }
 }

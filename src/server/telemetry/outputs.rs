@@ -215,19 +215,12 @@ impl LogFile {
             *self = LogFile::open(self.path.clone(), self.rotation, self.clock.clone())?;
         }
         let length = line.len() as u64;
-        if let Some(rotation) = self.rotation
-            && self.bytes > 0
-            && self.bytes + length > rotation.max_bytes
-        {
-            // If the file cannot be rotated, the line is still appended to it.
-            let rotated = self.rotate(rotation);
-            self.file.write_all(line)?;
-            self.bytes += length;
-            return rotated;
-        }
+        let overflows = |it: &Rotation| self.bytes > 0 && self.bytes + length > it.max_bytes;
+        // If the file cannot be rotated, the line is still appended to it.
+        let rotated = self.rotation.filter(overflows).map_or(Ok(()), |it| self.rotate(it));
         self.file.write_all(line)?;
         self.bytes += length;
-        Ok(())
+        rotated
     }
 
     fn rotate(&mut self, rotation: Rotation) -> io::Result<()> {

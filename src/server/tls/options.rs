@@ -18,7 +18,7 @@ pub enum OptionsError {
 }
 
 /// The TLS options of a command that connects to members. The variables are those of etcdctl.
-#[derive(Debug, Clone, Default, Args)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct TlsOptions {
     /// PEM file with the CAs to trust for https endpoints [default: those of the system]
     #[arg(long, env = "ETCDCTL_CACERT", value_name = "PATH")]

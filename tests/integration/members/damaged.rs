@@ -11,7 +11,6 @@ use tower::Service;
 
 use super::*;
 use crate::api::Api;
-use crate::process::settings::api_options;
 use holdfast_base::fuzz::mutations_in;
 use holdfast_grpc::dispatch::Dispatch;
 use holdfast_messages::pb::authpb::Permission;
@@ -207,11 +206,7 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
 
 /// Sends one message, and reads the whole answer. Returns the gRPC status if it is a header, as for refused
 /// calls.
-async fn send<S: holdfast_grpc::dispatch::Services>(
-    mut services: Dispatch<S>,
-    path: &str,
-    message: &[u8],
-) -> Option<String> {
+async fn send(mut services: Dispatch, path: &str, message: &[u8]) -> Option<String> {
     let length = u32::try_from(message.len()).expect("small");
     let framed = [&[0][..], &length.to_be_bytes(), message].concat();
     let request = Request::post(path)
@@ -234,7 +229,7 @@ fn a_damaged_request_to_any_method_is_refused_or_answered() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let member = runtime.block_on(cluster(1, &[])).remove(0);
     let config = Program::try_parse_from(["holdfast"]).unwrap().server.check_with([], 2).unwrap();
-    let services = Api::new(member.node().clone(), api_options(&config)).all_services();
+    let services = Api::new(member.node().clone(), &config).all_services();
     for (path, valid) in requests() {
         let call = |message: &[u8]| {
             runtime.block_on(async {

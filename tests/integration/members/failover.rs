@@ -55,7 +55,8 @@ async fn broken_connections_do_not_depose_a_running_leader() {
     let channel = members[followers[0]].connect().await;
     // First one follower's connections, then those of both at the same time.
     for (round, cut) in [&followers[..1], &followers[..]].iter().cycle().take(20).enumerate() {
-        let check_count = |member: &usize| members[*member].node().failover().leader_checks.get();
+        let check_count =
+            |member: &usize| members[*member].node().leadership.failover.counts.leader_checks.get();
         let before: Vec<u64> = cut.iter().map(check_count).collect();
         cut.iter().for_each(|member| proxies[*member].close_connections());
         seen("the followers check the leader", || {
@@ -70,7 +71,7 @@ async fn broken_connections_do_not_depose_a_running_leader() {
     for member in &members {
         let now = member.node().replica.role();
         assert_eq!((now.term, now.leader), (role.term, role.leader));
-        assert_eq!(member.node().failover().pre_vote_rounds.get(), 0);
+        assert_eq!(member.node().leadership.failover.counts.pre_vote_rounds.get(), 0);
     }
 }
 
@@ -115,7 +116,7 @@ async fn an_isolated_member_does_not_raise_the_term() {
     // Kill the leader last, so that no other one can be elected.
     other.kill().await;
     dead.kill().await;
-    let asked = || isolated.node().failover().pre_vote_rounds.get();
+    let asked = || isolated.node().leadership.failover.counts.pre_vote_rounds.get();
     seen("it asks for pre-votes", || (asked() >= 5).then_some(())).await;
     assert_eq!(isolated.node().status().raft_term, term + 1, "clients see terms higher by one");
 }

@@ -36,7 +36,7 @@ async fn renewals_and_unlocks_do_not_wait_for_other_writes() {
         let node = node.clone();
         tokio::spawn(async move { node.proposer.propose(None, command).await })
     });
-    while node.stats().writes_waiting < waiting.len() {
+    while node.write_limit.writes_waiting() < waiting.len() {
         tokio::task::yield_now().await;
     }
     assert_eq!(within("a renewal", node.leases.lease_renew(LEASE)).await, Ok(Some(600)));
@@ -52,5 +52,5 @@ async fn renewals_and_unlocks_do_not_wait_for_other_writes() {
     // The lease of the put is gone.
     within("an outcome", put).await.unwrap().unwrap_err();
     within("an outcome", delete).await.unwrap().unwrap();
-    assert_eq!(node.stats().writes_waiting, 0);
+    assert_eq!(node.write_limit.writes_waiting(), 0);
 }

@@ -317,7 +317,7 @@ async fn a_ping_and_a_release_pass_the_waiting_requests_of_their_stream() {
     let _full = members[0].node().write_limit.occupy_write_limit();
     stream.send(Request::Enter(too_large_for_a_full_log(2)));
     let node = members[0].node();
-    while node.stats().writes_waiting == 0 {
+    while node.write_limit.writes_waiting() == 0 {
         tokio::task::yield_now().await;
     }
     (3..5_000).for_each(|id| stream.send(Request::Enter(enter(id, &[("n", READ)]))));

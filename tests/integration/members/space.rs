@@ -293,7 +293,7 @@ async fn compacted_data_is_removed_from_disk_without_a_restart() {
         let success = (0..PUTS).map(operation).collect();
         kv.txn(TxnRequest { success, ..Default::default() }).await.unwrap();
     }
-    let disk_bytes = || cluster[0].node().stats().disk_bytes;
+    let disk_bytes = || cluster[0].node().replica.writer.size_bytes();
     maintenance.defragment(DefragmentRequest {}).await.unwrap();
     let full = disk_bytes();
     assert!(full > (TXNS * PUTS * 400) as u64, "{full}");

@@ -10,7 +10,7 @@ const HEADER: &[u8] = br#"{"alg":"HS256","typ":"JWT"}"#;
 const CLAIMS: &[u8] = br#"{"username":"alice","revision":7,"exp":1700000300,"nbf":1.6e9}"#;
 
 fn jwt() -> Jwt {
-    let (method, ttl) = (Method::Hs(Hash::Sha256), Duration::from_secs(300));
+    let (method, ttl) = (Method("HS256"), Duration::from_secs(300));
     let options = JwtOptions { method, public_key: None, private_key: None, ttl };
     Jwt {
         verified: Default::default(),

@@ -145,8 +145,7 @@ impl Members {
     /// This member as a founder, as long as it could be a false one.
     fn as_founder(&self) -> Option<&Founder> {
         let founder = self.founding.founder.as_ref()?;
-        let membership =
-            self.replica.raft.server_metrics().borrow_watched().membership_config.clone();
+        let membership = self.replica.membership_in_log();
         membership.log_id().is_none_or(|log_id| log_id.index == 0).then_some(founder)
     }
 

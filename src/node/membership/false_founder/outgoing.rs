@@ -9,7 +9,6 @@ use tonic::{Request, Status};
 
 use super::evidence::Sender;
 use crate::membership::contacts::Pinger;
-use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_raft::frame;
 use holdfast_raft::types::PeerNode;
 
@@ -51,8 +50,7 @@ impl Pinger {
     /// while clients still have their endpoints. Runs as long as the member.
     pub(crate) async fn ping_retired_members(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(time_to_aligned_tick(self.replica.clock.as_ref(), RETIRED_INTERVAL))
-                .await;
+            tokio::time::sleep(self.replica.time_to_tick(RETIRED_INTERVAL)).await;
             let retired = self.listed_non_members();
             if retired.is_empty() || self.replica.machine().retired_members().is_empty() {
                 continue;

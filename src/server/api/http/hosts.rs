@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
@@ -15,19 +15,14 @@ use holdfast_grpc::connection::Connection;
 
 /// Restricts `routes` to requests with one of `hosts`, which must be in lower case, or with TLS.
 pub fn allow(hosts: Vec<String>, routes: Router) -> Router {
-    let hosts: Arc<[String]> = hosts.into();
-    routes.layer(middleware::from_fn(move |request: Request, next: Next| {
-        let hosts = hosts.clone();
-        async move {
-            let host = host(&request);
-            if Connection::from_extensions(request.extensions()).is_secure || hosts.contains(&host)
-            {
-                next.run(request).await
-            } else {
-                refusal(&host)
-            }
-        }
-    }))
+    routes.layer(middleware::from_fn_with_state(Arc::from(hosts), check))
+}
+
+async fn check(State(hosts): State<Arc<[String]>>, request: Request, next: Next) -> Response {
+    let host = host(&request);
+    let is_allowed =
+        Connection::from_extensions(request.extensions()).is_secure || hosts.contains(&host);
+    if is_allowed { next.run(request).await } else { refusal(&host) }
 }
 
 /// Responds with 421 Misdirected Request rather than 403 Forbidden, as etcd does.

@@ -14,7 +14,7 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use bytes::Bytes;
 use futures::StreamExt;
-use http_body::{Frame, SizeHint};
+use http_body::Frame;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -75,13 +75,7 @@ impl HttpBody for ReturnedBody {
         Poll::Ready(frame)
     }
 
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    holdfast_base::delegate_to_body!();
 }
 
 impl Drop for ReturnedBody {

@@ -57,9 +57,5 @@ pub(super) fn write(page: &mut Page, node: &Node) {
         node.memory_guard.client_budget().pooled_bytes(),
     );
     let help = "Requests to move to another member that this one has sent to sessions.";
-    page.counter(
-        "holdfast_session_move_requests_total",
-        help,
-        node.intake.session_move_requests().get(),
-    );
+    page.counter("holdfast_session_move_requests_total", help, node.intake.move_requests.get());
 }

@@ -6,9 +6,11 @@
 use tonic::Status;
 
 use holdfast_base::metrics::{Counter, Kind, Page, Process};
+use holdfast_base::sync::locked;
 use holdfast_fairness::budget::Budget;
 use holdfast_lock::QueueServices;
-use holdfast_node::{CertificateExpiry, ChangeFailure, Drift, Node, NodeStats};
+use holdfast_node::Certificates;
+use holdfast_node::{CertificateExpiry, ChangeFailure, Drift, Node};
 use holdfast_raft::replica::disk_space::DiskSpace;
 
 use holdfast_etcd_api::send_times::SendTimes;
@@ -26,9 +28,9 @@ pub fn page(
 ) -> String {
     let node = queues.node.as_ref();
     let mut page = Page::default();
-    let stats = node.stats();
-    server(&mut page, node, &stats);
-    store(&mut page, node, calls, &stats);
+    let status = node.status();
+    server(&mut page, node, &status);
+    store(&mut page, node, calls, &status);
     leases(&mut page, node);
     let name = "holdfast_server_made_leases_total";
     let help = "Leases that the server created for Lock or Campaign calls without a lease.";
@@ -39,7 +41,7 @@ pub fn page(
     backups(&mut page, node);
     disk(&mut page, node);
     client_budget(&mut page, node.memory_guard.client_budget());
-    peers(&mut page, node, &stats);
+    peers(&mut page, node);
     calls.write(&mut page);
     calls.write_requests(&mut page);
     timings.write(&mut page);
@@ -74,22 +76,25 @@ fn has_leader(page: &mut Page, has_leader: bool) {
     page.gauge("etcd_server_has_leader", "Whether there is a leader.", u8::from(has_leader));
 }
 
-fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
+fn server(page: &mut Page, node: &Node, status: &holdfast_node::Status) {
     let meters = node.replica.meters();
-    has_leader(page, stats.has_leader);
-    page.gauge("etcd_server_is_leader", "Whether this member leads.", u8::from(stats.is_leader));
-    let is_learner = u8::from(stats.is_learner);
+    has_leader(page, status.leader.is_some());
+    let is_leader = status.leader == Some(node.identity().member_id);
+    page.gauge("etcd_server_is_leader", "Whether this member leads.", u8::from(is_leader));
+    let is_learner = u8::from(status.is_learner);
     page.gauge("etcd_server_is_learner", "Whether this member is a learner.", is_learner);
     let changes = meters.leader_changes.get();
     page.counter("etcd_server_leader_changes_seen_total", "Leader changes seen.", changes);
     let name = "etcd_server_proposals_committed_total";
-    page.gauge(name, "Index of the newest entry known to be committed.", stats.committed_index);
+    let committed_index = node.committed_index().max(status.applied_index);
+    page.gauge(name, "Index of the newest entry known to be committed.", committed_index);
     let name = "etcd_server_proposals_applied_total";
-    page.gauge(name, "Index of the newest entry applied.", stats.applied_index);
+    page.gauge(name, "Index of the newest entry applied.", status.applied_index);
     let name = "etcd_server_proposals_pending";
-    page.gauge(name, "Proposals that wait for their outcome.", stats.proposals_pending);
+    page.gauge(name, "Proposals that wait for their outcome.", node.router.calls.count());
     let name = "holdfast_writes_waiting";
-    page.gauge(name, "Writes queued because too many are in flight.", stats.writes_waiting);
+    let waiting = node.write_limit.writes_waiting();
+    page.gauge(name, "Writes queued because too many are in flight.", waiting);
     let name = "holdfast_writes_rejected_total";
     let help = "Writes rejected because they would have waited too long.";
     page.counter(name, help, meters.writes_rejected.get());
@@ -128,7 +133,7 @@ fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
     let name = "etcd_server_snapshot_apply_in_progress_total";
     let help = "Snapshots from the leader that are being installed.";
     page.gauge(name, help, meters.installing.get());
-    let counts = node.failover();
+    let counts = &node.leadership.failover.counts;
     let name = "holdfast_leader_gone_total";
     let help = "Leader failures detected before the election timeout.";
     page.counter(name, help, counts.dead_leaders.get());
@@ -151,16 +156,16 @@ fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
     info_gauge(page, "etcd_cluster_version", "The cluster's version.", label);
 }
 
-fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
+fn store(page: &mut Page, node: &Node, calls: &CallMetrics, status: &holdfast_node::Status) {
     let meters = node.replica.meters();
     let name = "etcd_mvcc_db_total_size_in_bytes";
     let help = "Size of the state: the larger of bytes on disk and bytes in use.";
-    page.gauge(name, help, stats.db_size_bytes);
+    page.gauge(name, help, status.db_size_bytes);
     let name = "etcd_mvcc_db_total_size_in_use_in_bytes";
     let help = "Bytes used by keys, history and leases. The quota applies to this size.";
-    page.gauge(name, help, stats.db_size_in_use_bytes);
+    page.gauge(name, help, status.db_size_in_use_bytes);
     let name = "etcd_server_quota_backend_bytes";
-    page.gauge(name, "The quota; zero for none.", stats.quota_bytes.unwrap_or(0));
+    page.gauge(name, "The quota; zero for none.", status.quota_bytes.unwrap_or(0));
     let size = node.compactor.store_size();
     page.gauge("holdfast_store_live_bytes", "Bytes in use without any history.", size.live_bytes);
     let help = "Bytes in use that this member cannot free by itself.";
@@ -176,21 +181,21 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
     let help = "Whether this member is removing compacted history.";
     page.gauge("holdfast_removing_history", help, meters.removing_history.get());
     let name = "holdfast_state_disk_bytes";
-    page.gauge(name, "Compressed size of the state on disk.", stats.disk_bytes);
+    page.gauge(name, "Compressed size of the state on disk.", node.replica.writer.size_bytes());
     let help = "1 for each alarm that is raised, with the member it was raised for.";
     let mut family = page.family("holdfast_alarm", Kind::GAUGE, help);
-    for alarm in &stats.alarms {
+    for alarm in node.alarms() {
         let name = alarm.kind.name();
         family.sample(&[("alarm", name), ("member_id", &alarm.member.to_string())], 1);
     }
-    let name = "holdfast_disk_free_bytes";
-    page.gauge(name, "Free space on the data directory's disk.", stats.disk.free_bytes);
+    let (name, disk) = ("holdfast_disk_free_bytes", node.replica.disk());
+    page.gauge(name, "Free space on the data directory's disk.", disk.free_bytes);
     let name = "holdfast_disk_low";
-    let low = u8::from(stats.disk.room < DiskSpace::Enough);
+    let low = u8::from(disk.room < DiskSpace::Enough);
     page.gauge(name, "Whether this member's disk is nearly full.", low);
     let name = "etcd_mvcc_db_open_read_transactions";
     let help = "Reads, snapshots and backups that keep compacted history in memory.";
-    page.gauge(name, help, stats.history_holds);
+    page.gauge(name, help, node.replica.machine().history_pins());
     let kv_calls = |method| calls.succeeded_calls("etcdserverpb.KV", method);
     let ranges = meters.ranges.get() + kv_calls("Range") + kv_calls("RangeStream");
     page.counter("etcd_mvcc_range_total", "Ranges read.", ranges);
@@ -201,11 +206,12 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
     ];
     write_counters(page, &counters);
 
-    page.gauge("etcd_debugging_mvcc_current_revision", "The store's revision.", stats.revision);
+    let (store, keys) = (&node.replica.store, node.replica.machine().live_keys());
+    page.gauge("etcd_debugging_mvcc_current_revision", "The store's revision.", store.revision());
     let name = "etcd_debugging_mvcc_compact_revision";
-    page.gauge(name, "The revision of the last compaction.", stats.compacted);
-    page.gauge("etcd_debugging_mvcc_keys_total", "Keys in the store.", stats.keys);
-    let watches = &stats.watches;
+    page.gauge(name, "The revision of the last compaction.", store.compacted());
+    page.gauge("etcd_debugging_mvcc_keys_total", "Keys in the store.", keys);
+    let watches = node.hub().stats();
     page.gauge("etcd_debugging_mvcc_watch_stream_total", "Watch streams.", watches.streams);
     page.gauge("etcd_debugging_mvcc_watcher_total", "Watches.", watches.watchers);
     let name = "etcd_debugging_mvcc_slow_watcher_total";
@@ -228,10 +234,11 @@ fn leases(page: &mut Page, node: &Node) {
 }
 
 fn certificates(page: &mut Page, node: &Node) {
-    let (certificates, now) = (node.certificates.certificates(), node.clock().wall_ms() / 1_000);
+    let (Certificates { expiries, has_refused_files }, now) =
+        (locked(&node.certificates).clone(), node.clock().wall_ms() / 1_000);
     let mut gauge = |name, help, value: &dyn Fn(&CertificateExpiry) -> u64| {
         let mut family = page.family(name, Kind::GAUGE, help);
-        for it in &certificates {
+        for it in &expiries {
             family.sample(&[("file", &it.file), ("subject", &it.subject)], value(it));
         }
     };
@@ -240,7 +247,7 @@ fn certificates(page: &mut Page, node: &Node) {
     let help = "Whether a certificate in use has expired or nears its end.";
     gauge("holdfast_certificate_expires_soon", help, &|it| u64::from(now >= it.warn_at));
     let help = "Whether new TLS files are not used because they have faults.";
-    page.gauge("holdfast_tls_files_refused", help, u8::from(node.certificates.has_refused_files()));
+    page.gauge("holdfast_tls_files_refused", help, u8::from(has_refused_files));
 }
 
 fn drift(page: &mut Page, node: &Node) {
@@ -283,17 +290,20 @@ fn disk(page: &mut Page, node: &Node) {
     page.counter(name, help, meters.engine_defects.get());
 }
 
-fn peers(page: &mut Page, node: &Node, stats: &NodeStats) {
+fn peers(page: &mut Page, node: &Node) {
+    let mut others = Vec::from_iter(node.replica.members().into_iter().map(|member| member.id));
+    others.retain(|id| *id != node.identity().member_id);
     let me = node.identity().member_id.to_string();
     let mut family =
         page.family("etcd_network_known_peers", Kind::GAUGE, "1 for each other member.");
-    for (id, _) in &stats.peers {
+    for id in &others {
         family.sample(&[("Local", &me), ("Remote", &id.to_string())], 1);
     }
     let help = "Whether the other member responds to this one.";
     let mut family = page.family("etcd_network_active_peers", Kind::GAUGE, help);
-    for (id, is_active) in &stats.peers {
-        family.sample(&[("Local", &me), ("Remote", &id.to_string())], u8::from(*is_active));
+    for id in &others {
+        let is_active = node.pinger.contacts.since(*id).is_some();
+        family.sample(&[("Local", &me), ("Remote", &id.to_string())], u8::from(is_active));
     }
     let peers = node.replica.traffic().all();
     let name = "etcd_server_heartbeat_send_failures_total";

@@ -109,7 +109,7 @@ fn discovery_settings_have_nested_sections() {
     let text = "discovery-config:\n  token: t\n  client:\n    endpoints: [a:1]\n    dial-timeout: 1000000000\n    \
                 secure: {insecure-transport: no}\n    auth: {username: u, password: p}\n";
     let Some(Discovery::Registry(found)) = check_file(text).unwrap().discovery else { panic!() };
-    assert_eq!((found.token.as_str(), found.insecure_transport), ("t", false));
+    assert_eq!((found.token.as_str(), found.tls.insecure_transport), ("t", Some(false)));
     assert_eq!((found.dial_timeout.as_secs(), found.user.unwrap().0.as_str()), (1, "u"));
 }
 

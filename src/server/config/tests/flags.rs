@@ -111,7 +111,10 @@ fn certificates_are_generated_only_if_none_are_configured() {
 #[test]
 fn log_outputs_are_configurable() {
     let log = |flags: &[&str]| config(flags).log;
-    assert_eq!(log(&["--log-level=INFO"]).level, LogLevel::Info);
+    assert_eq!(log(&["--log-level=INFO"]).level, LevelFilter::INFO);
+    for severe in ["--log-level=error", "--log-level=panic", "--log-level=fatal"] {
+        assert_eq!(log(&[severe]).level, LevelFilter::ERROR);
+    }
     assert_eq!(log(&["--log-outputs=default,stderr"]).outputs, [LogOutput::Stderr]);
     let both = [LogOutput::Stdout, LogOutput::File("/var/log/etcd.log".into())];
     assert_eq!(log(&["--log-outputs=stdout,/var/log/etcd.log"]).outputs, both);

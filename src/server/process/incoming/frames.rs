@@ -19,6 +19,7 @@
 mod held;
 
 use std::io;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ use self::held::{End, HeldBlock};
 use super::authority::Table;
 use super::written::OutboundParser;
 use holdfast_fairness::budget::Backlog;
-use holdfast_grpc::connection::RoundTrip;
+use holdfast_grpc::connection::{RoundTrip, Tracked};
 use holdfast_grpc::grant_tracker::GrantTracker;
 
 /// How long a new connection may take to send the preface, or the first bytes of HTTP/1. The HTTP library would
@@ -108,16 +109,12 @@ impl<S> FrameFilter<S> {
         }
     }
 
-    pub fn grant_tracker(&self) -> GrantTracker {
-        self.grant_tracker.clone()
-    }
-
-    pub fn round_trip(&self) -> RoundTrip {
-        self.round_trip.clone()
-    }
-
-    pub fn backlog(&self) -> Arc<Backlog> {
-        self.backlog.clone()
+    /// Shares with the connection's calls what this filter finds out.
+    pub fn tracked(self, peer: Option<SocketAddr>) -> Tracked<Self> {
+        let shared = (self.round_trip.clone(), self.grant_tracker.clone(), self.backlog.clone());
+        let mut tracked = Tracked::from_peer(self, peer);
+        (tracked.connection.round_trip, tracked.connection.grant_tracker, tracked.backlog) = shared;
+        tracked
     }
 
     /// Reports a read of `bytes`, after they were filtered.
@@ -338,9 +335,16 @@ enum ParseState {
     Passthrough,
 }
 
+impl Default for ParseState {
+    fn default() -> ParseState {
+        ParseState::Preface(0)
+    }
+}
+
 const NEXT_HEAD: ParseState = ParseState::Head([0; HEAD_BYTES], 0);
 
 /// Parses the frames that a client sends.
+#[derive(Default)]
 struct InboundParser {
     next: ParseState,
     table: Table,
@@ -356,24 +360,6 @@ struct InboundParser {
     last_stream: u32,
     /// Whether a HEADERS frame that began no call has arrived since this was last reset.
     is_in_trailers: bool,
-}
-
-impl Default for InboundParser {
-    fn default() -> InboundParser {
-        let (table, is_acknowledged, cancelled) = Default::default();
-        let (data_frames, header_bytes, last_stream, is_in_trailers) = Default::default();
-        InboundParser {
-            next: ParseState::Preface(0),
-            table,
-            is_acknowledged,
-            cancelled,
-            data_frames,
-            header_bytes,
-            call_frames: 0,
-            last_stream,
-            is_in_trailers,
-        }
-    }
 }
 
 impl InboundParser {

@@ -1,13 +1,14 @@
 //! The limit of open connections on a group of listeners, and what happens when it is reached.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use holdfast_base::sync::locked;
 use holdfast_grpc::connection::Tracked;
 
 /// The minimum interval between warnings that the limit is reached.
@@ -56,7 +57,7 @@ impl ConnectionLimit {
         let stream = accept.await;
         let permit = self.permit().await;
         let eviction = Arc::new(CancellationToken::new());
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = locked(&self.state);
         state.evictable.retain(|open| open.strong_count() > 0);
         state.evictable.push_back(Arc::downgrade(&eviction));
         (stream, Permit { permit, eviction: Some(eviction) })
@@ -71,7 +72,7 @@ impl ConnectionLimit {
     }
 
     fn make_room(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = locked(&self.state);
         let mut evictable = std::iter::from_fn(|| state.evictable.pop_front());
         if let Some(oldest) = evictable.find_map(|open| open.upgrade()) {
             oldest.cancel();
@@ -102,7 +103,8 @@ impl Permit {
         }
     }
 
-    pub fn give_to<S>(self, stream: Tracked<S>) -> Tracked<S> {
-        stream.with_permit(self.permit).with_eviction(self.eviction)
+    pub fn give_to<S>(self, mut stream: Tracked<S>) -> Tracked<S> {
+        (stream.permit, stream.eviction) = (Some(self.permit), self.eviction);
+        stream
     }
 }

@@ -181,11 +181,10 @@ impl Gateway {
         };
         let (head, body) = grpc_response.into_parts();
         let messages = Messages::new(&head.headers, body, deadline);
-        let writer = response::Writer { message: method.output };
         if method.server_streaming {
-            Ok(response::stream(&head.headers, messages, writer).await)
+            Ok(response::stream(&head.headers, messages, method.output).await)
         } else {
-            response::unary(&head.headers, messages, writer).await
+            response::unary(&head.headers, messages, method.output).await
         }
     }
 }

@@ -40,16 +40,10 @@ pub fn read(message: &'static Message, json: &[u8], bytes: &mut Vec<u8>) -> Resu
         let place = format!(" at line {line} column {column}");
         let text = text.strip_suffix(&place).unwrap_or(&text);
         let kind = if text.starts_with(UNEXPECTED) { "syntax error " } else { "" };
-        let shown = start_of(text);
+        let shown = &text[..text.floor_char_boundary(MAX_SHOWN_BYTES)];
         let rest = if shown.len() < text.len() { "..." } else { "" };
         format!("proto: {kind}(line {line}:{column}): {shown}{rest}")
     })
-}
-
-/// As much of `text` as an error shows.
-fn start_of(text: &str) -> &str {
-    let end = (0..=MAX_SHOWN_BYTES).rev().find(|end| text.is_char_boundary(*end));
-    &text[..end.unwrap_or(0)]
 }
 
 struct Object<'a> {
@@ -174,7 +168,8 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<(), E> {
-        self.put(Scalar::Text(value), format_args!("{:?}", start_of(value)))
+        let shown = &value[..value.floor_char_boundary(MAX_SHOWN_BYTES)];
+        self.put(Scalar::Text(value), format_args!("{shown:?}"))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use axum::body::Body;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, WWW_AUTHENTICATE};
@@ -20,39 +20,30 @@ use super::messages::Messages;
 use super::write::{escaped, write};
 use holdfast_messages::pb::schema::Message;
 
-/// Converts the responses of one method.
-#[derive(Clone)]
-pub struct Writer {
-    pub message: &'static Message,
+async fn to_json(kind: &'static Message, message: Bytes) -> Result<String, Status> {
+    let is_small = message.len() <= MAX_INLINE_BYTES;
+    let write = move || {
+        // Base64 makes bytes a third longer, and field names are longer than field numbers.
+        let mut json = String::with_capacity(message.len() * 3 / 2 + 64);
+        write(kind, &message, &mut json).map_err(|_| status::mismatched_reply())?;
+        Ok(json)
+    };
+    if is_small { write() } else { large::run(move |_| write()).await? }
 }
 
-impl Writer {
-    async fn write(&self, message: Bytes) -> Result<String, Status> {
-        let kind = self.message;
-        let is_small = message.len() <= MAX_INLINE_BYTES;
-        let write = move || {
-            // Base64 makes bytes a third longer, and field names are longer than field numbers.
-            let mut json = String::with_capacity(message.len() * 3 / 2 + 64);
-            write(kind, &message, &mut json).map_err(|_| status::mismatched_reply())?;
-            Ok(json)
-        };
-        if is_small { write() } else { large::run(move |_| write()).await? }
-    }
-
-    /// One line of a stream.
-    async fn line(&self, next: Result<Bytes, Status>) -> String {
-        let written = match next {
-            Ok(message) => self.write(message).await,
-            Err(status) => Err(status),
-        };
-        match written {
-            Ok(mut json) => {
-                // In place, because the message may be large.
-                json.insert_str(0, "{\"result\":");
-                json + "}\n"
-            }
-            Err(status) => format!("{{\"error\":{}}}\n", error(&status)),
+/// One line of a stream.
+async fn line(kind: &'static Message, next: Result<Bytes, Status>) -> String {
+    let written = match next {
+        Ok(message) => to_json(kind, message).await,
+        Err(status) => Err(status),
+    };
+    match written {
+        Ok(mut json) => {
+            // In place, because the message may be large.
+            json.insert_str(0, "{\"result\":");
+            json + "}\n"
         }
+        Err(status) => format!("{{\"error\":{}}}\n", error(&status)),
     }
 }
 
@@ -64,42 +55,39 @@ impl Writer {
 pub async fn unary(
     headers: &HeaderMap,
     mut messages: Messages,
-    writer: Writer,
+    kind: &'static Message,
 ) -> Result<Response, Status> {
     let message = messages.next().await.unwrap_or_else(|| Err(status::mismatched_reply()))?;
     // The call has succeeded only if no error follows the message.
     if let Some(after) = messages.next().await {
         after?;
     }
-    let mut response = Response::new(Body::from(writer.write(message).await?));
-    *response.headers_mut() = metadata(headers);
-    Ok(response)
+    Ok((metadata(headers), Body::from(to_json(kind, message).await?)).into_response())
 }
 
 /// The responses of a streaming call, one per line. The HTTP status is that of the first.
-pub async fn stream(headers: &HeaderMap, mut messages: Messages, writer: Writer) -> Response {
+pub async fn stream(
+    headers: &HeaderMap,
+    mut messages: Messages,
+    kind: &'static Message,
+) -> Response {
     let Some(first) = messages.next().await else { return Response::new(Body::empty()) };
     let (code, headers) = match &first {
         Ok(_) => (StatusCode::OK, metadata(headers)),
         Err(status) => (http_status(status), json_header()),
     };
-    let first = writer.line(first).await;
-    let rest = stream::unfold((messages, writer), async |(mut messages, writer)| {
-        let line = writer.line(messages.next().await?).await;
-        Some((line, (messages, writer)))
+    let first = line(kind, first).await;
+    let rest = stream::unfold(messages, move |mut messages| async move {
+        Some((line(kind, messages.next().await?).await, messages))
     });
     let lines = stream::iter([first]).chain(rest).map(Ok::<_, Infallible>);
-    let mut response = Response::new(Body::from_stream(lines));
-    *response.status_mut() = code;
-    *response.headers_mut() = headers;
-    response
+    (code, headers, Body::from_stream(lines)).into_response()
 }
 
 /// The response for a failed call.
 pub fn from_status(status: &Status) -> Response {
-    let mut response = Response::new(Body::from(error(status)));
-    *response.status_mut() = http_status(status);
-    *response.headers_mut() = json_header();
+    let mut response =
+        (http_status(status), json_header(), Body::from(error(status))).into_response();
     if response.status() == StatusCode::UNAUTHORIZED
         && let Ok(reason) = HeaderValue::from_str(status.message())
     {
@@ -112,11 +100,7 @@ pub fn from_status(status: &Status) -> Response {
 pub fn no_login_by_certificate() -> Response {
     let text = "CommonName of client sending a request against gateway will be ignored and not used as \
                 expected\n";
-    let mut response = Response::new(Body::from(text));
-    *response.status_mut() = StatusCode::BAD_REQUEST;
-    let plain = HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(CONTENT_TYPE, plain);
-    response
+    (StatusCode::BAD_REQUEST, text).into_response()
 }
 
 fn error(status: &Status) -> String {

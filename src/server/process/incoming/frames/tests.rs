@@ -535,7 +535,7 @@ async fn a_burst_of_calls_is_started_in_many_steps() {
     let burst = connection(&vec![(END_HEADERS, CALL.to_vec()); CALLS]);
     for is_throttled in [false, true] {
         let filter = FrameFilter::new(Pieces::new(&burst, 1_000, false));
-        let backlog = filter.backlog();
+        let backlog = filter.backlog.clone();
         let mut server = h2::server::handshake(filter).await.unwrap();
         let mut calls = Vec::new();
         let steps = std::future::poll_fn(|context| {
