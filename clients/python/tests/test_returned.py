@@ -11,16 +11,17 @@ from holdfast_client._returned import complete, complete_async
 def test_a_generator_is_data_among_results_and_unfinished_work_alone():
     lines = (it for it in ["paid"])
     complete((1, lines))
-    with pytest.raises(TypeError, match="must run that to its end"):
-        complete(lines)
+    for unfinished in (lines, [lines, lines]):
+        with pytest.raises(TypeError, match="must run that to its end"):
+            complete(unfinished)
     assert list(lines) == ["paid"]
 
 
 def test_a_cancelled_task_fails_the_work_without_cancelling_its_caller():
     async def call():
-        task = asyncio.create_task(asyncio.sleep(60))
-        task.cancel()
-        with pytest.raises(concurrent.futures.CancelledError):
-            await complete_async([task], asyncio.to_thread)
+        for task in (asyncio.create_task(asyncio.sleep(60)), concurrent.futures.Future()):
+            task.cancel()
+            with pytest.raises(RuntimeError, match="cancelled"):
+                await complete_async([task], asyncio.to_thread)
 
     asyncio.run(call())

@@ -59,13 +59,17 @@ def _parts(value: object) -> list[object]:
     """A comprehension can start several. Work that has waited for a `Popen` has judged it too."""
     parts = [value]
     if isinstance(value, list | tuple | set):
-        # Among other results, a generator is data. Alone, it is work that has never begun.
-        parts = [it for it in value if not (inspect.isgenerator(it) or inspect.isasyncgen(it))]
+        # Among other results, a generator is data. Otherwise it is work that has never begun.
+        others = [it for it in value if not (inspect.isgenerator(it) or inspect.isasyncgen(it))]
+        parts = others or list(value)
     return [it for it in parts if not isinstance(it, subprocess.Popen) or it.returncode is None]
 
 
 def _join(part: object) -> None:
     code = None
+    if isinstance(part, asyncio.Future | concurrent.futures.Future) and part.cancelled():
+        # Under asyncio, its own error would look like a cancellation of the caller.
+        raise RuntimeError(f"the work has returned {part!r}, which was cancelled")
     if isinstance(part, concurrent.futures.Future):
         part.result()
     elif isinstance(part, subprocess.Popen):
@@ -75,9 +79,6 @@ def _join(part: object) -> None:
     elif isinstance(part, multiprocessing.process.BaseProcess):
         part.join()
         code = part.exitcode
-    elif isinstance(part, asyncio.Future) and part.cancelled():
-        # asyncio's own error would look like a cancellation of the caller.
-        raise concurrent.futures.CancelledError(f"the work has returned {part!r}")
     elif isinstance(part, asyncio.Future) and part.done():
         part.result()
     elif isinstance(part, asyncio.subprocess.Process) and part.returncode is not None:
