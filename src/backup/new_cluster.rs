@@ -68,8 +68,8 @@ impl Pause {
 /// The pause that would be safe is too long to be a default.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "a lock or session in the data has a TTL of {ttl_seconds}s, and its client may have taken other locks since. \
-     Waiting for it would stop all locks and jobs for that long. To wait, pass --holdfast-restore-pause {ttl_seconds}s. \
+    "a lock, a session or an earlier pause in the data lasts {ttl_seconds}s, so clients may hold other locks as long. \
+     Waiting for them would stop all locks and jobs for that long. To wait, pass --holdfast-restore-pause {ttl_seconds}s. \
      Otherwise stop such clients, and pass the longest TTL of the others, such as 60s. A lock in the data stays \
      held for its own TTL either way"
 )]

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use super::archive::{Archive, ArchiveError};
 use super::dropped_runs::DroppedRuns;
 use super::format::Header;
-use super::new_cluster::{FirstRevision, NewMember, PauseError, Plan, RestoredMember, finish};
+use super::new_cluster::{
+    FirstRevision, NewMember, Pause, PauseError, Plan, RestoredMember, finish,
+};
 use super::summary::{StateSummary, Summarizer};
 use super::swap::{self, Locked, SwapError};
 use holdfast_base::vfs::OsVfs;
@@ -122,8 +124,8 @@ fn build(
         plan.rebase.bump_revision = 0;
     }
     let rebase = plan.rebase;
-    // A bump can pass the clock, and the first leader then takes long tokens. No member may decide that by its own clock here.
-    let is_bumped = plan.follows_clock() && rebase.bump_revision > 0;
+    // A bump can pass the clock, and this or the next restore then leads to long tokens. No member may judge that by its own clock.
+    let is_bumped = plan.first == FirstRevision::Bumped && rebase.bump_revision > 0;
     let short_below = if is_bumped { TokenDigits::CLOCK_FROM } else { TokenDigits::LONG_FROM };
     let bumped = header.revision.saturating_add(rebase.bump_revision);
     let stays_short = bumped < short_below;
@@ -133,9 +135,13 @@ fn build(
     }
     let mut leased_keys = None;
     if rebase.forget_leases {
-        let mut keys = LeasedKeys::default();
-        archive.read(|pair| Ok::<(), Failure>(keys.add(&pair)?))?;
+        let (mut keys, mut whole) = (LeasedKeys::default(), Summarizer::default());
+        archive.read(|pair| Ok::<(), Failure>(keys.add(&pair).and_then(|()| whole.add(&pair))?))?;
         leased_keys = Some(keys);
+        // The clients of the omitted leases may still be working.
+        if let Pause::Covering(_) = plan.pause {
+            plan.pause = Pause::Exactly(plan.pause.beside(&header, &whole.finish()?.1)?);
+        }
     }
     let mut writer = BatchWriter {
         builder: DataDirBuilder::begin(&member.data_dir)?,

@@ -37,7 +37,10 @@ fn the_pause_covers_all_ttls_but_the_long_ones_of_data() {
 
     // An idle session of etcd's clients.
     member.ok(grant(11, 300));
-    assert_eq!(pause(&in_etcd_format(&member.machine), Plan::default()), Some(300));
+    let forgetting = RestoreRebase { forget_leases: true, ..Plan::default().rebase };
+    for plan in [Plan::default(), forgetting.into()] {
+        assert_eq!(pause(&in_etcd_format(&member.machine), plan), Some(300));
+    }
 }
 
 #[test]

@@ -112,6 +112,11 @@ fn tokens_grow_through_restores_with_a_bump() {
         assert_eq!(revision(&next), SHORT + 25 * ms.cast_signed());
     }
 
+    // With its history, a cluster continues a billion ahead of the clock.
+    let ahead = Plan::from(RestoreRebase { mark_compacted: false, ..of_etcd.rebase });
+    let restored = restore(&newer, ahead, &scene.member(), &mut |_| {}).unwrap();
+    assert_eq!(restored.restored_member.digits, TokenDigits::Sixteen);
+
     // A larger one passes the clock, and the member's directory records the long tokens.
     let member = scene.member();
     let fourteen = Plan { digits: Some(TokenDigits::Fourteen), ..bump(2_000_000_000) };
