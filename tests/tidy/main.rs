@@ -45,8 +45,9 @@ const LAYERS: [(&str, &[&[&str]]); 4] = [
     (
         "base",
         &[
-            &["golden", "mutant", "random", "stream", "sync", "thread_safe", "types"],
+            &["golden", "mutant", "stream", "sync", "thread_safe", "types"],
             &["blocking", "clock", "encoding", "memory", "metrics", "vfs"],
+            &["random"],
             &["fuzz"],
         ],
     ),

@@ -13,6 +13,7 @@ pub mod http;
 pub mod metrics;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ::http::Request;
 use axum::Router;
@@ -21,9 +22,9 @@ use tonic::codec::CompressionEncoding;
 use tonic::server::NamedService;
 use tonic_health::pb::health_server::HealthServer;
 
-use crate::config::Config;
 use holdfast_election::ElectionServices;
 use holdfast_lock::QueueServices;
+use holdfast_lock::rules::UnlockRule;
 use holdfast_messages::pb::etcdserverpb::auth_server::AuthServer;
 use holdfast_messages::pb::etcdserverpb::cluster_server::ClusterServer;
 use holdfast_messages::pb::etcdserverpb::kv_server::KvServer;
@@ -47,6 +48,7 @@ use holdfast_node::Node;
 use holdfast_state_machine::Right;
 
 use self::http::gateway::Gateway;
+use self::http::origin::Sites;
 use self::http::{hosts, routes, ui, unread_body};
 use self::metrics::page;
 use holdfast_etcd_api::send_times::SendTimes;
@@ -63,6 +65,25 @@ use holdfast_lock::services::session::MovableStreams;
 /// here with etcd's error text, and not by the transport.
 const RECEIVE_HEADROOM_BYTES: usize = 512 * 1024;
 
+/// The options of the API.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// The interval of progress notifications for idle watches.
+    pub progress_interval: Duration,
+    /// Whether to measure the duration of all calls for `/metrics`.
+    pub extensive_metrics: bool,
+    pub unlock_rule: UnlockRule,
+    /// Whether this member can connect to others with TLS.
+    pub tls_between_members: bool,
+    /// Whether to serve the API as JSON, too.
+    pub json: bool,
+    /// Whether to serve the page at `/ui/`, if JSON is served.
+    pub ui: bool,
+    pub sites: Sites,
+    /// The host names that unencrypted HTTP requests may contain. `None`: any.
+    pub allowed_hosts: Option<Vec<String>>,
+}
+
 /// All services of a member, with their metrics.
 pub struct Api {
     node: Arc<Node>,
@@ -73,17 +94,17 @@ pub struct Api {
     elections: ElectionServices,
     http_locks: Arc<holdfast_lock::http::Locks>,
     pub(crate) movable: Arc<MovableStreams>,
-    config: Config,
+    options: Options,
     /// The part of `/metrics` on jobs, and the task that writes it.
     job_metrics: tokio::sync::watch::Sender<String>,
     job_reader: tokio::task::JoinSet<()>,
 }
 
 impl Api {
-    pub fn new(node: Arc<Node>, config: &Config) -> Api {
-        let calls = Arc::new(CallMetrics::new(node.clock().clone(), config.extensive_metrics));
+    pub fn new(node: Arc<Node>, options: Options) -> Api {
+        let calls = Arc::new(CallMetrics::new(node.clock().clone(), options.extensive_metrics));
         let timings = Arc::new(Timings::new(node.clock().clone()));
-        let queues = QueueServices::new(node.clone(), config.unlock_rule);
+        let queues = QueueServices::new(node.clone(), options.unlock_rule);
         let movable = Arc::new(MovableStreams::new(node.intake.move_requests.clone()));
         let http_locks = Arc::new(holdfast_lock::http::Locks::new(node.clone()));
         Api {
@@ -95,15 +116,15 @@ impl Api {
             queues,
             http_locks,
             movable,
-            config: config.clone(),
+            options,
             job_metrics: Default::default(),
             job_reader: Default::default(),
         }
     }
 
     /// Adds these jobs to `/metrics`, and those that state a maximum age themselves.
-    pub(crate) fn with_jobs(mut self) -> Api {
-        let (jobs, text) = (self.config.watched_jobs.clone(), self.job_metrics.clone());
+    pub(crate) fn with_jobs(mut self, jobs: metrics::jobs::WatchedJobs) -> Api {
+        let text = self.job_metrics.clone();
         self.job_reader.spawn(metrics::jobs::follow(self.node.clone(), jobs, text));
         self
     }
@@ -125,19 +146,19 @@ impl Api {
 
     fn http(&self, services: &Arc<ClientServices>) -> Router {
         let mut http = routes::routes(self.node.clone()).merge(self.metrics());
-        if self.config.json {
+        if self.options.json {
             let (node, services) = (self.node.clone(), services.clone());
             let gateway = Arc::new(Gateway::new(node, services, self.receive_bytes()));
             http = http.merge(gateway.clone().etcd_routes()).merge(gateway.own_routes());
             http = http.merge(holdfast_lock::http::routes(&self.http_locks));
-            if self.config.ui {
+            if self.options.ui {
                 http = http.merge(ui::entrance()).merge(ui::routes());
             }
         }
         let http = http::identity::check(self.node.clone(), http);
-        let http = self.config.sites().restrict(http.fallback(holdfast_grpc::gate::unknown));
+        let http = self.options.sites.restrict(http.fallback(holdfast_grpc::gate::unknown));
         let http = unread_body::discard(http);
-        match self.config.allowed_hosts.clone() {
+        match self.options.allowed_hosts.clone() {
             Some(hosts) => hosts::allow(hosts, http),
             None => http,
         }
@@ -266,7 +287,7 @@ client_services! {
         |api| holdfast::upgrade::UpgradeService { node: api.node.clone() };
     lease: LeaseServer<holdfast_etcd_api::lease::LeaseService> = |api| holdfast_etcd_api::lease::LeaseService { node: api.node.clone() };
     cluster: ClusterServer<holdfast_etcd_api::cluster::ClusterService> =
-        |api| holdfast_etcd_api::cluster::ClusterService { node: api.node.clone(), tls: api.config.tls.outgoing.is_some() };
+        |api| holdfast_etcd_api::cluster::ClusterService { node: api.node.clone(), tls: api.options.tls_between_members };
     maintenance: MaintenanceServer<holdfast_etcd_api::maintenance::MaintenanceService> =
         |api| holdfast_etcd_api::maintenance::MaintenanceService::new(api.node.clone(), api.timings.clone());
     auth: AuthServer<holdfast_etcd_api::auth::AuthService> = |api| holdfast_etcd_api::auth::AuthService { node: api.node.clone() };
@@ -288,7 +309,7 @@ fn watch_service(api: &Api) -> holdfast_etcd_api::watch::WatchService {
         stopping: node.replica.stopping(),
         max_request_bytes: node.limits().max_request_bytes,
         packed_events: Arc::default(),
-        progress_interval: api.config.progress_interval,
+        progress_interval: api.options.progress_interval,
         send_times: api.send_times.clone(),
     }
 }

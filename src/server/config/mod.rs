@@ -209,6 +209,19 @@ impl Config {
         ((timeout_ms * 3).div_ceil(10), (timeout_ms * 3).div_ceil(5))
     }
 
+    pub(crate) fn api_options(&self) -> crate::api::Options {
+        crate::api::Options {
+            progress_interval: self.progress_interval,
+            extensive_metrics: self.extensive_metrics,
+            unlock_rule: self.unlock_rule,
+            tls_between_members: self.tls.outgoing.is_some(),
+            json: self.json,
+            ui: self.ui,
+            sites: self.sites(),
+            allowed_hosts: self.allowed_hosts.clone(),
+        }
+    }
+
     pub(crate) fn sites(&self) -> Sites {
         let hosts = self.allowed_hosts.as_deref().unwrap_or_default();
         Sites::new(&self.cors, &self.advertise_client_urls, hosts)

@@ -74,7 +74,8 @@ impl<S: Stream + 'static> Server<S> {
         metrics: MetricsPorts,
     ) -> Server<S> {
         member.node.intake.set_default_session_ttl_seconds(config.default_session_ttl_seconds);
-        let api = Api::new(member.node.clone(), config).with_jobs();
+        let api = Api::new(member.node.clone(), config.api_options())
+            .with_jobs(config.watched_jobs.clone());
         let metrics = metrics.hand_over(&api);
         let mut peers = Transport::for_peers();
         peers.serve(ports.peers, &peer_routes(&member, config.tls.peers.as_ref()));

@@ -229,7 +229,7 @@ fn a_damaged_request_to_any_method_is_refused_or_answered() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let member = runtime.block_on(cluster(1, &[])).remove(0);
     let config = Program::try_parse_from(["holdfast"]).unwrap().server.check_with([], 2).unwrap();
-    let services = Api::new(member.node().clone(), &config).all_services();
+    let services = Api::new(member.node().clone(), config.api_options()).all_services();
     for (path, valid) in requests() {
         let call = |message: &[u8]| {
             runtime.block_on(async {
