@@ -8,7 +8,7 @@ from pathlib import Path
 
 from drivers import environment
 from inbox import eventually
-from servers import UNPRIVILEGED, private_folder, running
+from servers import UNPRIVILEGED, await_socket, private_folder, running
 
 VERSIONS = Path("/usr/lib/postgresql")
 
@@ -47,7 +47,7 @@ def pgbouncer(server: dict[str, str], user: str) -> Iterator[dict[str, str]]:
             "auth_type = trust\nauth_file = users\nlog_connections = 0\nlog_disconnections = 0\n"
         )
         with running([*UNPRIVILEGED, "/usr/sbin/pgbouncer", "pgbouncer.ini"], folder):
-            eventually("PgBouncer listens", (folder / ".s.PGSQL.5432").exists)
+            await_socket(folder / ".s.PGSQL.5432")
             yield server | {"PGHOST": str(folder), "PGUSER": user}
 
 

@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from socket import AF_UNIX, socket
 
 from cluster import await_listener, free_port
 from drivers import TARGET, environment
@@ -44,6 +45,16 @@ def running(
             server.send_signal(stop)
 
 
+def await_socket(path: Path) -> None:
+    """The file of a Unix socket exists before its server listens."""
+
+    def accepts() -> bool:
+        with socket(AF_UNIX) as probe:
+            return probe.connect_ex(str(path)) == 0
+
+    eventually(f"{path} accepts connections", accepts)
+
+
 @contextmanager
 def mysql(program: str) -> Iterator[str]:
     """Runs `MARIADB` or `MYSQL`. Yields its Unix socket, where root needs no password."""
@@ -59,10 +70,10 @@ def mysql(program: str) -> Iterator[str]:
             options += ["--loose-mysqlx=OFF", "--skip-log-bin", "--performance-schema=OFF"]
             prepare = [program, *options, "--initialize-insecure"]
         subprocess.run(prepare, env=environment({}), check=True)
-        socket = folder / "socket"
-        with running([program, *options, "--skip-networking", f"--socket={socket}"], folder):
-            eventually(f"{program} listens", socket.exists)
-            yield str(socket)
+        path = folder / "socket"
+        with running([program, *options, "--skip-networking", f"--socket={path}"], folder):
+            await_socket(path)
+            yield str(path)
 
 
 @contextmanager

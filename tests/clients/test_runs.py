@@ -143,7 +143,7 @@ def test_a_full_store_only_delays_a_result(single: Cluster, event: str, code: in
     command = int(wrapper.stdout.readline())
     single.post("/v3/maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": 1})
     os.kill(command, signal.SIGUSR1)
-    assert "space exceeded" in wrapper.stdout.readline()
+    assert "the store is full" in wrapper.stdout.readline()
     wrapper.terminate()
     assert "another signal" in wrapper.stdout.readline()
     if event == "room":
