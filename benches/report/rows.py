@@ -190,7 +190,10 @@ def store(title: str, count: int) -> Section:
         single("save", save, save, more=SAVE),
         Row(
             "restore",
-            sides.restore(f"holdfast restore {restored}", f"holdfast {save}"),
+            # These locks have TTLs so long that the pause must be chosen.
+            sides.restore(
+                f"holdfast restore {restored} --holdfast-restore-pause 60s", f"holdfast {save}"
+            ),
             "etcdutl",
             sides.restore(f"etcdutl snapshot restore {restored}", f"etcdctl {save}"),
             RESTORE,
