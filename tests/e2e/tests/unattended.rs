@@ -231,6 +231,9 @@ async fn status_works_with_the_latest_release_and_etcd() {
         assert_eq!(well["locksHeld"], json!(counts_locks.then_some(0)));
         assert_eq!(ask(&cluster, &["health"]).await.exit, Exit::Code(0));
         cluster.kill(2);
-        status(&cluster, |status| status["problems"] == json!(["m3: it does not respond"])).await;
+        // A member words the problem itself, and only for etcd does the command.
+        let verb = if counts_locks { "answer" } else { "respond" };
+        let problems = json!([format!("m3: it does not {verb}")]);
+        status(&cluster, |status| status["problems"] == problems).await;
     }
 }
