@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -224,6 +225,8 @@ async def test_many_shards_move_in_small_steps(member: Member, hf: aio.Client) -
         member.members = [it.encode() for it in members]
         own = {n for n in range(count) if holdfast.shard_owner(members, n) == "me"}
         while (before := working.copy()) != own:
+            # A loop that only polls takes the GIL back at once, and starves the member's thread.
+            time.sleep(0.001)
             await asyncio.sleep(0)
             assert len(before ^ working) <= count / 4
     sharing.cancel()
