@@ -112,7 +112,7 @@ impl Held {
     /// # Errors
     ///
     /// [`Error::Lost`] if the locks were lost before. [`Error::Unavailable`] after the client's time limit; the client
-    /// keeps trying.
+    /// keeps trying. The error of [`Client::close`](crate::Client::close), if that gives up first.
     pub async fn release(self) -> Result<(), Error> {
         let (grant, _client) = (self.grant(), self.ticket.client.clone());
         grant.view.stop();
@@ -280,8 +280,7 @@ impl Grant {
             return Err(Loss::new(Cause::Forked).into());
         }
         let view = self.view.clone();
-        let left = session.within(async move { Ok(view.wait_for(|it| it.left.clone()).await) });
-        left.await?.map_or(Ok(()), |loss| Err(loss.into()))
+        session.within(async move { view.wait_for(|it| it.left.clone()).await }).await
     }
 
     /// Waits for the next request from another client to release the locks. The holder decides. Each request is

@@ -36,8 +36,8 @@ pub(crate) struct State {
     /// No guard is left.
     pub is_dropped: bool,
     pub relaxing: VecDeque<oneshot::Sender<Result<(), Error>>>,
-    /// The places are gone, with the loss if that came first.
-    pub left: Option<Option<Loss>>,
+    /// The result of the release.
+    pub left: Option<Result<(), Error>>,
 }
 
 impl State {
@@ -68,7 +68,8 @@ impl State {
                 // The caller may have stopped waiting.
                 _ = self.relaxing.pop_front().map(|caller| caller.send(answer));
             }
-            Update::Left(loss) => self.left = Some(loss.filter(|_| !self.has_ceded_release)),
+            Update::Left(Err(Error::Lost(_))) if self.has_ceded_release => self.left = Some(Ok(())),
+            Update::Left(result) => self.left = Some(result),
         }
     }
 }

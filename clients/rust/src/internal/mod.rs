@@ -42,11 +42,7 @@ pub async fn release_and_close(
     if let Some(code) = exit_code {
         held.view.handle(|ticket| Event::Exited(ticket, code));
     }
-    let session = held.view.session.clone();
-    match tokio::join!(biased; held.release(), client.close()) {
-        (Ok(()), Err(error)) if session.has_unanswered_leave() => (Err(error.clone()), Err(error)),
-        results => results,
-    }
+    tokio::join!(biased; held.release(), client.close())
 }
 
 /// Whether the history of the locks has the exit code of [`release_and_close`].

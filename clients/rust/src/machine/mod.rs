@@ -165,8 +165,8 @@ pub enum Update {
     Lost(Loss),
     /// The answer to the oldest open Relax, with all places. A loss ends those that are still open.
     Relaxed(Result<Vec<session_response::Held>, Error>),
-    /// The answer to Leave: the places are gone, with the loss if that came first.
-    Left(Option<Loss>),
+    /// The end of a Leave. It fails with a loss that came first, or with the error of a close that gave up before the answer.
+    Left(Result<(), Error>),
 }
 
 /// Another client's request to give up a lock, as `holdfast locks` and `holdfast elections transfer` send it.
@@ -252,8 +252,6 @@ pub struct Machine {
     pub(crate) unreported: Unreported,
     /// Whether the cluster has confirmed the code of [`Event::Exited`].
     pub(crate) has_noted_exit: bool,
-    /// Whether closing has ended the wait for the answer to a Leave.
-    pub(crate) has_unanswered_leave: bool,
     /// The time of the current step.
     now: Duration,
     orders: Vec<Order>,
@@ -278,7 +276,6 @@ impl Machine {
             requests: Requests::default(),
             unreported: Unreported::default(),
             has_noted_exit: false,
-            has_unanswered_leave: false,
             now: Duration::ZERO,
             orders: Vec::new(),
         }

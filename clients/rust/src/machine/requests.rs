@@ -209,7 +209,9 @@ impl Machine {
             (Some(places), loss) => {
                 self.send_leave(Leaving { caller: Some((ticket, loss)), ..places })
             }
-            (None, loss) => self.report(ticket, Update::Left(loss)),
+            (None, loss) => {
+                self.report(ticket, Update::Left(loss.map_or(Ok(()), |it| Err(it.into()))))
+            }
         }
     }
 
@@ -230,7 +232,10 @@ impl Machine {
             self.unreported.add(left.given_up);
         }
         if let Some((ticket, loss)) = left.caller {
-            self.report(ticket, Update::Left(loss.or(cause.map(Loss::new))));
+            let lost = loss.or(cause.map(Loss::new)).map(Error::from);
+            // After a close that has failed, the places may stay until the lease expires.
+            let error = lost.or_else(|| self.status.closed.clone()?.err());
+            self.report(ticket, Update::Left(error.map_or(Ok(()), Err)));
         }
     }
 
@@ -489,7 +494,6 @@ impl Machine {
     /// The session has ended, with all its places.
     pub(super) fn end_places(&mut self) {
         let cause = (!self.is_closing()).then_some(Cause::SessionEnded);
-        self.has_unanswered_leave |= self.is_closing() && !self.requests.leaving.is_empty();
         for id in self.requests.leaving.keys().copied().collect::<Vec<_>>() {
             self.left(id, cause);
         }

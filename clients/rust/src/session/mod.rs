@@ -310,10 +310,6 @@ impl Session {
         self.core().machine.has_noted_exit
     }
 
-    pub fn has_unanswered_leave(&self) -> bool {
-        self.core().machine.has_unanswered_leave
-    }
-
     pub fn handle(&self, event: Event) {
         self.handle_after(|| (), event);
     }

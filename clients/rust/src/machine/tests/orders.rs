@@ -252,17 +252,17 @@ fn close_moves_to_another_member_and_reports_its_outcome() {
 }
 
 #[test]
-fn a_close_that_fails_tells_whether_the_leave_was_answered() {
+fn a_close_that_fails_also_fails_a_release_that_was_not_answered() {
     for is_answered in [false, true] {
         let mut scene = Scene::holding(settings());
         scene.step(Event::Leave(1));
         scene.step(Event::Close);
         if is_answered {
-            scene.receive(left(1));
+            assert_eq!(scene.receive(left(1)), "1 left");
         }
-        scene.at(5.0).tick();
+        let orders = scene.at(5.0).tick();
         assert!(matches!(scene.machine.status().closed, Some(Err(Error::Unavailable(_)))));
-        assert_eq!(scene.machine.has_unanswered_leave, !is_answered);
+        assert_eq!(orders.contains("1 not left"), !is_answered, "{orders}");
     }
 }
 

@@ -144,8 +144,9 @@ fn describe(update: Update) -> String {
         Update::Lost(loss) => format!("lost {:?}", loss.cause),
         Update::Relaxed(Ok(places)) => format!("relaxed {}", places[0].limit),
         Update::Relaxed(Err(_)) => "not relaxed".to_owned(),
-        Update::Left(None) => "left".to_owned(),
-        Update::Left(Some(loss)) => format!("left {:?}", loss.cause),
+        Update::Left(Ok(())) => "left".to_owned(),
+        Update::Left(Err(Error::Lost(loss))) => format!("left {:?}", loss.cause),
+        Update::Left(Err(_)) => "not left".to_owned(),
     }
 }
 
