@@ -6,8 +6,7 @@ use super::channels::Channels;
 use super::cpu::CpuMeter;
 use super::load::{Client, Measurement, closed_loop};
 use super::{
-    BenchError, Case, Options, catch_up, elections, hold, keep_alive, kv, lease_end, leases,
-    queues, sessions, watch,
+    BenchError, Case, Options, catch_up, elections, keep_alive, kv, leases, queues, sessions, watch,
 };
 
 /// What a benchmark runs with.
@@ -23,11 +22,9 @@ pub struct Bench {
 ///
 /// Errors before the measurement. Errors of measured operations are part of the result.
 pub async fn run(bench: &Bench) -> Result<Measurement, BenchError> {
-    use Case::{Change, Count, Page, Put, Range, RangeSerializable, Txn, Txn10};
+    use Case::{Count, Page, Put, Range, RangeSerializable, Txn, Txn10};
     match bench.options.case {
-        Put | Range | RangeSerializable | Page | Count | Txn | Change | Txn10 => {
-            kv::run(bench).await
-        }
+        Put | Range | RangeSerializable | Page | Count | Txn | Txn10 => kv::run(bench).await,
         Case::Lock | Case::Campaign => queues::run(bench).await,
         Case::Proclaim => elections::proclaim(bench).await,
         Case::Observe => elections::observe(bench).await,
@@ -35,10 +32,8 @@ pub async fn run(bench: &Bench) -> Result<Measurement, BenchError> {
         Case::WatchPrefix => watch::prefix(bench).await,
         Case::CatchUp => catch_up::run(bench).await,
         Case::KeepAlive => keep_alive::run(bench).await,
-        Case::LeaseGrant | Case::LeaseCycle => leases::run(bench).await,
-        Case::LeaseEnd => lease_end::run(bench).await,
+        Case::LeaseCycle => leases::run(bench).await,
         Case::SessionLock => sessions::lock(bench).await,
-        Case::Hold => hold::run(bench).await,
     }
 }
 

@@ -39,7 +39,7 @@ impl Channels {
             false => endpoints,
         };
         let wanted = options.connections(endpoints.len());
-        let has_sessions = matches!(options.case, Case::SessionLock | Case::Hold);
+        let has_sessions = options.case == Case::SessionLock;
         let connections = if has_sessions { 1 } else { wanted };
         let channels = Channels::connect(&endpoints, tls, connections, token).await?;
         // Only now, so that it does not delay the report of an endpoint that is out of reach.

@@ -9,7 +9,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::cases::Bench;
-use super::channels::Channels;
 use super::connection::Connection;
 use super::leases::{UNRENEWED_TTL_SECONDS, grant_many, revoke_many};
 use super::load::{Client, Measurement};
@@ -18,7 +17,7 @@ use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
 /// A stream that keeps one lease alive.
-pub struct KeepAlive {
+struct KeepAlive {
     id: i64,
     requests: mpsc::Sender<LeaseKeepAliveRequest>,
     responses: Streaming<LeaseKeepAliveResponse>,
@@ -26,7 +25,7 @@ pub struct KeepAlive {
 
 impl KeepAlive {
     /// Opens the stream with a first renewal, and waits for the answer.
-    pub async fn open(channel: Connection, id: i64) -> Result<KeepAlive, Status> {
+    async fn open(channel: Connection, id: i64) -> Result<KeepAlive, Status> {
         let (requests, outgoing) = mpsc::channel(1);
         let gone = |_| Status::unavailable("the stream of requests is gone");
         requests.send(LeaseKeepAliveRequest { id }).await.map_err(gone)?;
@@ -55,17 +54,10 @@ impl Client for KeepAlive {
     }
 }
 
-/// Opens a stream for each lease, a few at a time, distributed over all connections.
-pub async fn open_all(channels: &Channels, ids: &[i64]) -> Result<Vec<KeepAlive>, BenchError> {
-    channels
-        .call_each(ids.iter().copied(), KeepAlive::open)
-        .await
-        .map_err(preparing("keeping a lease alive"))
-}
-
 pub async fn run(bench @ Bench { channels, .. }: &Bench) -> Result<Measurement, BenchError> {
     let ids = grant_many(channels, bench.clients().len(), UNRENEWED_TTL_SECONDS).await?;
-    let mut measurement = bench.drive(open_all(channels, &ids).await?).await?;
+    let streams = channels.call_each(ids.iter().copied(), KeepAlive::open).await;
+    let mut measurement = bench.drive(streams.map_err(preparing("keeping a lease alive"))?).await?;
     measurement.tally.errors.merge(&revoke_many(channels, &ids).await);
     Ok(measurement)
 }

@@ -23,8 +23,6 @@ use holdfast_messages::pb::etcdserverpb::{
 const PAGE_KEYS: u32 = 1_000;
 /// The number of puts in one transaction of `txn10`.
 const TXN_PUTS: u32 = 10;
-/// After this many attempts, client libraries that implement optimistic changes give up.
-const CLIENT_ATTEMPT_LIMIT: u64 = 10;
 
 pub async fn run(
     bench @ Bench { options, channels, .. }: &Bench,
@@ -46,25 +44,19 @@ pub async fn run(
         stats: Arc::clone(&stats),
     });
     let mut measurement = bench.drive(workers).await?;
-    let operations = stats.operations.load(Ordering::Relaxed).max(1) as f64;
-    let per_operation = |count: &AtomicU64| count.load(Ordering::Relaxed) as f64 / operations;
-    let metrics = &mut measurement.extra_metrics;
     if options.case == Case::Txn {
-        metrics.insert("compares_failed_percent", 100.0 * per_operation(&stats.conflicts));
-    } else if options.case == Case::Change {
-        metrics.insert("attempts_per_change", per_operation(&stats.attempts));
-        metrics.insert("over_10_attempts_percent", 100.0 * per_operation(&stats.over_limit));
+        let conflicts = stats.conflicts.load(Ordering::Relaxed) as f64;
+        let operations = stats.operations.load(Ordering::Relaxed).max(1) as f64;
+        measurement.extra_metrics.insert("compares_failed_percent", 100.0 * conflicts / operations);
     }
     Ok(measurement)
 }
 
-/// The comparisons of `txn` and `change`, including the warm-up.
+/// The comparisons of `txn`, including the warm-up.
 #[derive(Default)]
 struct Stats {
     operations: AtomicU64,
     conflicts: AtomicU64,
-    attempts: AtomicU64,
-    over_limit: AtomicU64,
 }
 
 struct Worker {
@@ -88,7 +80,6 @@ impl Client for Worker {
             Case::Page => self.page().await,
             Case::Count => self.count().await,
             Case::Txn => self.compare_and_swap().await,
-            Case::Change => self.change().await,
             Case::Txn10 => self.ten_puts().await,
             other => unreachable!("{other:?} has another client"),
         }
@@ -146,26 +137,6 @@ impl Worker {
             return Err(Status::internal("the branch that ran is not in the response"));
         };
         self.known_revision = range.kvs.pop().map_or(0, |kv| kv.mod_revision);
-        Ok(())
-    }
-
-    /// An optimistic change: a read, and a write that fails if the key has changed since.
-    async fn change(&mut self) -> Result<(), Status> {
-        let key = self.keys.random(&mut self.random);
-        let mut attempts = 0;
-        loop {
-            let read = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-            let found = self.kv.range(read).await?.into_inner().kvs.pop();
-            let write = self.put_if_unchanged(&key, found.map_or(0, |found| found.mod_revision));
-            attempts += 1;
-            if self.kv.txn(write).await?.get_ref().succeeded {
-                break;
-            }
-        }
-        let is_over_limit = attempts > CLIENT_ATTEMPT_LIMIT;
-        self.stats.operations.fetch_add(1, Ordering::Relaxed);
-        self.stats.attempts.fetch_add(attempts, Ordering::Relaxed);
-        self.stats.over_limit.fetch_add(is_over_limit.into(), Ordering::Relaxed);
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! The benchmarks `lease-grant` and `lease-cycle`, and the leases of other benchmarks, which it grants, keeps alive and revokes.
+//! The benchmark `lease-cycle`, and the leases of other benchmarks, which it grants, keeps alive and revokes.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::connection::Connection;
 use super::keys::{put, value};
 use super::load::{Client, Measurement};
 use super::tally::Errors;
-use super::{BenchError, Case, preparing};
+use super::{BenchError, preparing};
 use holdfast_base::sync::locked;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{
@@ -30,18 +30,17 @@ pub const UNRENEWED_TTL_SECONDS: i64 = 600;
 /// Keys attached to each lease in `lease-cycle`.
 const KEYS_PER_LEASE: u32 = 10;
 
-struct Grant {
+struct Cycle {
     channel: Connection,
-    /// The keys that it attaches before it revokes the lease. `None`: the lease stays.
-    keys: Option<Vec<Bytes>>,
+    /// The keys that it attaches before it revokes the lease.
+    keys: Vec<Bytes>,
     value: Bytes,
 }
 
-impl Client for Grant {
+impl Client for Cycle {
     async fn run_operation(&mut self) -> Result<(), Status> {
         let lease = grant(self.channel.clone(), UNRENEWED_TTL_SECONDS).await?;
-        let Some(keys) = &self.keys else { return Ok(()) };
-        for key in keys {
+        for key in &self.keys {
             put(self.channel.clone(), key.clone(), &self.value, lease).await?;
         }
         revoke(self.channel.clone(), lease).await
@@ -54,9 +53,8 @@ pub async fn run(
     let value = value(options);
     let client = |number| {
         let key = |n| format!("{}/cycle/{number:06}/{n:02}", options.prefix).into();
-        let keys =
-            (options.case == Case::LeaseCycle).then(|| (0..KEYS_PER_LEASE).map(key).collect());
-        Grant { channel: channels.for_client(number), keys, value: value.clone() }
+        let keys = (0..KEYS_PER_LEASE).map(key).collect();
+        Cycle { channel: channels.for_client(number), keys, value: value.clone() }
     };
     bench.drive(bench.clients().map(client)).await
 }

@@ -16,11 +16,9 @@ mod connection;
 mod cpu;
 mod elections;
 mod fan_out;
-mod hold;
 mod keep_alive;
 mod keys;
 mod kv;
-mod lease_end;
 mod leases;
 mod load;
 mod queues;
@@ -65,9 +63,6 @@ pub enum Case {
     Count,
     /// Compare-and-swap by modification revision; each client uses one key
     Txn,
-    /// Read a random key and write it if it is unchanged, linearizable; repeated until it succeeds, which
-    /// counts as one operation. With --key-space 1 all clients compete for one key
-    Change,
     /// Put ten neighbouring keys in one transaction
     Txn10,
     /// Lock and Unlock count as one operation. If clients share names, also measures the hand-over from one
@@ -91,27 +86,17 @@ pub enum Case {
     CatchUp,
     /// Every client keeps one lease alive over its own stream, and renews it after each response
     KeepAlive,
-    /// Grant a lease, which expires after ten minutes
-    LeaseGrant,
     /// Grant a lease, attach ten keys one by one, and revoke it, as one operation
     LeaseCycle,
-    /// Every client lets a lease with one key expire, all at the same time, once. An operation is one delete
-    /// event; its latency counts from the end of the lease's TTL
-    LeaseEnd,
     /// As lock, with Holdfast's own client and a session for each connection. A client asks again without waiting
     /// for its release
     SessionLock,
-    /// Every client is a session that holds its share of as many locks as the key space has keys, until the duration
-    /// ends or SIGINT. Then --others of them expire together, and --names of their locks [default: one each] have
-    /// a waiter, whose latency counts from the end of the TTL
-    Hold,
 }
 
 impl Case {
     /// Whether the measured operations are the calls of the clients, not events that follow from other calls.
     fn is_a_loop(self) -> bool {
-        use Case::{CatchUp, Hold, LeaseEnd, Observe, Watch, WatchPrefix};
-        !matches!(self, Observe | Watch | WatchPrefix | CatchUp | LeaseEnd | Hold)
+        !matches!(self, Case::Observe | Case::Watch | Case::WatchPrefix | Case::CatchUp)
     }
 }
 
@@ -167,10 +152,6 @@ pub struct Options {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     names: Option<u32>,
 
-    /// Number of other leases that stay alive, for lease-end; of sessions that expire, for hold
-    #[arg(long, default_value_t = 0)]
-    others: u32,
-
     /// Time to live of sessions, as in 30s
     #[arg(long, default_value = "10s", value_parser = duration::parse)]
     ttl: Duration,
@@ -203,8 +184,7 @@ impl Options {
     /// The number of connections for this many endpoints.
     fn connections(&self, endpoints: usize) -> usize {
         let default = self.clients.min(u32::try_from(endpoints).unwrap_or(u32::MAX));
-        let sessions = (self.case == Case::Hold).then_some(self.clients);
-        sessions.or(self.connections).unwrap_or(default) as usize
+        self.connections.unwrap_or(default) as usize
     }
 
     fn plan(&self) -> Plan {

@@ -12,13 +12,8 @@ use super::load::Measurement;
 use super::queues::{Turn, contend, name};
 use super::{BenchError, Options};
 
-/// Opens `count` sessions that begin at the endpoints in turn. Without a `runtime`, each has its own thread.
-pub async fn open(
-    options: &Options,
-    channels: &Channels,
-    count: usize,
-    runtime: Option<&Handle>,
-) -> Result<Vec<Session>, BenchError> {
+/// Opens a session for each connection. They begin at the endpoints in turn.
+async fn open(options: &Options, channels: &Channels) -> Result<Vec<Session>, BenchError> {
     let mut urls = channels.endpoints.clone();
     let mut configs = Vec::new();
     for _ in 0..urls.len() {
@@ -30,19 +25,19 @@ pub async fn open(
             // Each session logs in by itself, as a process would.
             config = config.login(&login.user, login.password());
         }
-        configs.push(runtime.into_iter().fold(config, |config, it| config.runtime(it.clone())));
+        // One session is set up as in an application. More share the generator's threads.
+        configs.push(if channels.wanted > 1 { config.runtime(Handle::current()) } else { config });
         urls.rotate_left(1);
     }
-    let opened = stream::iter(configs.into_iter().cycle().take(count)).map(|it| it.connect());
+    let opened =
+        stream::iter(configs.into_iter().cycle().take(channels.wanted)).map(|it| it.connect());
     Ok(opened.buffered(CALLS_IN_FLIGHT).try_collect().await?)
 }
 
 pub async fn lock(
     bench @ Bench { options, channels, .. }: &Bench,
 ) -> Result<Measurement, BenchError> {
-    // One session is set up as in an application. More share the generator's threads.
-    let runtime = (channels.wanted > 1).then(Handle::current);
-    let sessions = open(options, channels, channels.wanted, runtime.as_ref()).await?;
+    let sessions = open(options, channels).await?;
     let session = |number: usize| sessions[number % sessions.len()].clone();
     let turn = |number| Turn::Session(session(number), name(options, "lock", number));
     let mut measurement = contend(bench, turn).await?;
