@@ -317,6 +317,6 @@ impl Drop for Sled {
 }
 
 #[cfg(test)]
-mod sweep;
+mod sweep_tests;
 #[cfg(test)]
 mod tests;

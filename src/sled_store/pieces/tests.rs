@@ -1,4 +1,4 @@
-//! Tests of pieces in a plain map. `../sled/sweep.rs` has those in sled's leaves.
+//! Tests of pieces in a plain map. `../sled/sweep_tests.rs` has those in sled's leaves.
 
 use std::collections::BTreeMap;
 
