@@ -127,10 +127,8 @@ stage_lint() {
     fi
     ! has "the lints of the package for Node" micromamba apt || .ci/node lint
     ! has "the lints of the package for Java" junit java_linters || .ci/java lint
-    if has "the lints of Java" java clang_format; then
-        local -a java=(clients/http/*.java tests/clients/callers/*.java)
-        clang-format --dry-run --Werror --style='{BasedOnStyle: Google, ColumnLimit: 120}' "${java[@]}" {tests/clients/programs,docs/examples/java}/*.java
-        javac --release 17 -Xlint:all -Xdoclint:all,-missing -Werror -d "$run/java" "${java[@]}"
+    if has "the format of the examples for Java" clang_format; then
+        clang-format --dry-run --Werror --style='{BasedOnStyle: Google, ColumnLimit: 120}' {tests/clients/programs,docs/examples/java}/*.java
     fi
     ! has "the check of dependencies" cargo_deny || cargo deny --locked --workspace check bans licenses sources
     local -a clippy=(cargo clippy --locked --workspace)

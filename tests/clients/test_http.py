@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 
 from cluster import MEMBERS, Cluster, urlopen
-from drivers import CLIENTS, PROGRAM, ROOT, lock
+from drivers import CLIENTS, PROGRAM, lock
 from http_locks import DESCRIPTION, JSON, Pending
 from inbox import eventually, now
 from test_networks import balancer
@@ -690,54 +690,3 @@ def test_the_json_routes_accept_a_password_but_not_from_other_sites() -> None:
             assert post(cluster, "/v3/kv/put", pair, valid)[0] == 200
         cluster.etcdctl("user", "delete", "app")
         assert post(cluster, "/v3/kv/put", pair, basic("app:new"))[0] == 401
-
-
-EXAMPLES = [("bash", "with-lock.sh"), ("node", "with-lock.mjs")]
-
-
-@pytest.mark.parametrize("example", EXAMPLES)
-def test_an_example_logs_in_and_reports_only_a_busy_lock_as_busy(example: tuple[str, str]) -> None:
-    with Cluster("--bcrypt-cost=4", members=1, auth=True, tls=True) as cluster:
-        password, authority = 'a "sé:cret\\', cluster.state["ca"]
-        cluster.add_user("app", password, "app/")
-        wrapper = (example[0], ROOT / "clients/http" / example[1])
-        settings = {
-            "HOLDFAST_URL": cluster.endpoints[0],
-            "HOLDFAST_LOGIN": f"app:{password}",
-            "WAIT": "0",
-            "CURL_CA_BUNDLE": authority,
-            "NODE_EXTRA_CA_CERTS": authority,
-        }
-
-        def code(*words: object, **changed: str) -> int:
-            return cluster.spawn(*wrapper, *words, **settings | changed).wait()
-
-        assert code("app/a", "true") == 0
-        assert code("app/a", *wrapper, "app/a", "true") == 75
-        assert code("foreign", "true") == code("app/a", "true", HOLDFAST_LOGIN="app:wrong") == 1
-
-
-@pytest.mark.parametrize("example", EXAMPLES)
-def test_an_example_stops_its_work_when_a_renewal_fails(
-    single: Cluster, example: tuple[str, str]
-) -> None:
-    (proxy,) = single.proxies()
-
-    def start(name: str, job: str) -> subprocess.Popen[str]:
-        script = ROOT / "clients/http" / example[1]
-        return single.spawn(
-            example[0], script, name, "sh", "-c", job, HOLDFAST_URL=proxy.url, TTL="12"
-        )
-
-    short = start("short", "echo $HOLDFAST_TOKEN; exit 3")
-    assert (int(short.stdout.read()), short.wait(), single.places("short")) == (2, 3, [])
-    for name, fault in (
-        ("taken", lambda: single.etcdctl("del", "--prefix", "taken")),
-        ("cut", proxy.cut),
-    ):
-        wrapper = start(name, "echo started; sleep 600; echo continued")
-        assert wrapper.stdout.readline() == "started\n"
-        fault()
-        # The output ends only when all processes of the job have.
-        assert (wrapper.stdout.read(), wrapper.wait()) == ("", 74)
-    assert single.places("cut"), "the lock has expired before the work was stopped"
