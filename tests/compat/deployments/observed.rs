@@ -132,7 +132,10 @@ async fn the_log_names_leaders_and_the_members_that_a_quorum_lacks() {
     let failed = json!({"previous": first_name, "cause": "the previous leader failed"});
     line(&cluster, second, "the cluster has a new leader", failed).await;
     line(&cluster, third, "the cluster has a new leader", json!({"leader": second_name})).await;
-    line(&cluster, third, "a member does not answer", json!({"member": first_name})).await;
+    // A member that has never reached the first one reports it only after a grace, and its return only after that report.
+    for member in [second, third] {
+        line(&cluster, member, "a member does not answer", json!({"member": first_name})).await;
+    }
 
     cluster.kill(third);
     let mut missing = [first_name.clone(), third_name];
