@@ -1,16 +1,19 @@
 //! `--discovery-srv`: the members of a new cluster, listed in SRV records (RFC 2782).
 
-use hickory_resolver::TokioResolver;
+use hickory_resolver::config::{ResolverConfig, ResolverOpts};
+use hickory_resolver::lookup::Lookup;
 use hickory_resolver::net::NetError;
-use hickory_resolver::proto::rr::RData;
-use hickory_resolver::proto::rr::rdata::SRV;
+use hickory_resolver::proto::rr::{Name, RData, rdata::SRV};
+use hickory_resolver::{TokioResolver, system_conf::read_system_conf};
 
 use crate::config::{Config, RESOLUTION_WAIT, SrvRecords, find_own_urls};
+
+type ResolvConf = (ResolverConfig, ResolverOpts);
 
 #[derive(Debug, thiserror::Error)]
 pub enum SrvError {
     #[error("--discovery-srv: cannot use the name servers of /etc/resolv.conf: {0}")]
-    Resolver(NetError),
+    Resolver(Box<dyn std::error::Error + Send + Sync>),
     #[error(
         "--discovery-srv: a record has the target {0:?}, which is not HOST:PORT; correct the record"
     )]
@@ -35,8 +38,8 @@ pub enum SrvError {
 ///
 /// If no name server answers, no records exist, or this member is not listed.
 pub async fn discover(config: &mut Config, records: &SrvRecords) -> Result<(), SrvError> {
-    let resolver = TokioResolver::builder_tokio().and_then(|builder| builder.build());
-    let members = members(&resolver.map_err(SrvError::Resolver)?, records).await?;
+    let conf = read_system_conf().map_err(|error| SrvError::Resolver(error.into()))?;
+    let members = members(&conf, records).await?;
     let listed: Vec<String> = members.iter().map(|(_, url)| url.clone()).collect();
     let advertised = &config.initial_advertise_peer_urls;
     // Each record is a member.
@@ -53,7 +56,7 @@ pub async fn discover(config: &mut Config, records: &SrvRecords) -> Result<(), S
 /// The name and peer URL of each member. As in etcd, records of one kind are enough if the lookup of the other
 /// kind fails: some name servers refuse or drop questions for names that they do not have.
 async fn members(
-    resolver: &TokioResolver,
+    conf: &ResolvConf,
     records: &SrvRecords,
 ) -> Result<Vec<(String, String)>, SrvError> {
     let SrvRecords { domain, service } = records;
@@ -62,7 +65,7 @@ async fn members(
         .map(|kind| format!("_etcd-server{kind}{suffix}._tcp.{}", domain.trim_start_matches('.')));
     let (mut members, mut failure) = (Vec::new(), None);
     for (name, scheme) in [(&ssl, "https"), (&plain, "http")] {
-        let found = match resolver.srv_lookup(name).await {
+        let found = match lookup(conf, name).await {
             Ok(found) => found,
             Err(error) if error.is_no_records_found() => continue,
             Err(source) => {
@@ -89,6 +92,24 @@ async fn members(
     members.sort();
     members.dedup();
     Ok(members)
+}
+
+/// Asks the name servers in their order, as the C library does. One resolver for all of them would take the quickest
+/// response, although a fallback may not know an internal domain.
+async fn lookup((config, options): &ResolvConf, name: &str) -> Result<Lookup, NetError> {
+    // The conversion from UTF-8 would reject an underscore within a label.
+    let name = Name::from_ascii(name)?;
+    let mut result = Err(NetError::NoConnections);
+    for server in config.name_servers() {
+        let (domain, search, _) = config.clone().into_parts();
+        let config = ResolverConfig::from_parts(domain, search, vec![server.clone()]);
+        let builder = TokioResolver::builder_with_config(config, Default::default());
+        result = builder.with_options(options.clone()).build()?.srv_lookup(name.clone()).await;
+        if result.as_ref().err().is_none_or(NetError::is_nx_domain) {
+            break;
+        }
+    }
+    result
 }
 
 /// `HOST:PORT` in lower case. It becomes part of a URL, but DNS allows any byte in a label.

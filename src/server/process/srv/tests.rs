@@ -2,8 +2,6 @@
 
 use std::net::SocketAddr;
 
-use hickory_resolver::config::ResolverConfig;
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::op::Message;
 use hickory_resolver::system_conf::parse_resolv_conf;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -73,17 +71,18 @@ async fn name_server(respond: fn(&[u8]) -> Vec<Vec<u8>>) -> SocketAddr {
     address
 }
 
-fn resolver(resolv_conf: &str, server: SocketAddr) -> TokioResolver {
-    let text = format!("nameserver {}\noptions timeout:30\n{resolv_conf}", server.ip());
-    let (config, options) = parse_resolv_conf(text).unwrap();
+fn resolver(resolv_conf: &str, addresses: &[SocketAddr]) -> ResolvConf {
+    let lines = "nameserver 127.0.0.1\n".repeat(addresses.len());
+    let (config, options) =
+        parse_resolv_conf(format!("{lines}options timeout:30\n{resolv_conf}")).unwrap();
     let (_, search, mut servers) = config.into_parts();
-    servers[0].connections.iter_mut().for_each(|connection| connection.port = server.port());
-    let config = ResolverConfig::from_parts(None, search, servers);
-    let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-    builder.with_options(options).build().unwrap()
+    for (server, address) in servers.iter_mut().zip(addresses) {
+        server.connections.iter_mut().for_each(|connection| connection.port = address.port());
+    }
+    (ResolverConfig::from_parts(None, search, servers), options)
 }
 
-async fn urls(resolver: &TokioResolver, domain: &str) -> Result<Vec<String>, SrvError> {
+async fn urls(resolver: &ResolvConf, domain: &str) -> Result<Vec<String>, SrvError> {
     let members = members(resolver, &SrvRecords { domain: domain.into(), service: None }).await?;
     Ok(members.into_iter().map(|(_, url)| url).collect())
 }
@@ -94,7 +93,7 @@ async fn a_short_name_is_found_in_the_search_domains() {
         true => vec![response(asked, FOUND, &["b.*", "A.*", "b.*"])],
         false => vec![response(asked, NXDOMAIN, &[])],
     });
-    let resolver = resolver("search other.test test.\noptions ndots:5", server.await);
+    let resolver = resolver("search other.test test.\noptions ndots:5", &[server.await]);
     for domain in ["example", "example.test", "example.test."] {
         let found = urls(&resolver, domain).await.unwrap();
         assert_eq!(found, ["http://a.test:2380", "http://b.test:2380"], "{domain}");
@@ -106,7 +105,7 @@ async fn a_short_name_is_found_in_the_search_domains() {
 #[tokio::test]
 async fn a_truncated_response_is_fetched_over_tcp() {
     let server = name_server(|asked| vec![response(asked, TRUNCATED, &[])]).await;
-    let found = urls(&resolver("", server), "example.test").await.unwrap();
+    let found = urls(&resolver("", &[server]), "example.test").await.unwrap();
     assert_eq!(found, ["http://tcp:2380", "https://tcp:2380"]);
 }
 
@@ -116,7 +115,7 @@ async fn records_of_one_kind_are_enough() {
         true => vec![response(asked, FOUND, &["a"])],
         false => vec![response(asked, REFUSED, &[])],
     });
-    let resolver = resolver("", server.await);
+    let resolver = resolver("", &[server.await]);
     assert_eq!(urls(&resolver, "example.test").await.unwrap(), ["http://a:2380"]);
     let error = urls(&resolver, "other.test").await.unwrap_err().to_string();
     assert!(error.contains("Refused"), "{error}");
@@ -125,9 +124,33 @@ async fn records_of_one_kind_are_enough() {
 #[tokio::test]
 async fn only_host_names_are_targets() {
     let absent = name_server(|asked| vec![response(asked, FOUND, &["."])]).await;
-    let found = urls(&resolver("", absent), "example.test").await;
+    let found = urls(&resolver("", &[absent]), "example.test").await;
     assert!(matches!(found, Err(SrvError::NoRecords { .. })), "{found:?}");
     let odd = name_server(|asked| vec![response(asked, FOUND, &["a@b\n"])]).await;
-    let error = urls(&resolver("", odd), "example.test").await.unwrap_err().to_string();
+    let error = urls(&resolver("", &[odd]), "example.test").await.unwrap_err().to_string();
     assert!(error.contains(r#""a@b\n:2380", which is not HOST:PORT"#), "{error}");
+}
+
+#[tokio::test]
+async fn name_servers_are_asked_in_their_order() {
+    let refusing = name_server(|asked| vec![response(asked, REFUSED, &[])]).await;
+    let internal = name_server(|asked| match asks_for(asked, PLAIN) {
+        true => vec![response(asked, FOUND, &["a"])],
+        false => vec![response(asked, NXDOMAIN, &[])],
+    });
+    // It would receive the questions of a resolver that asks several servers at once.
+    let fallback = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    fallback.set_nonblocking(true).unwrap();
+    let (internal, address) = (internal.await, fallback.local_addr().unwrap());
+    for servers in [&[internal, address][..], &[refusing, internal, address]] {
+        assert_eq!(urls(&resolver("", servers), "example.test").await.unwrap(), ["http://a:2380"]);
+    }
+    assert!(fallback.recv(&mut [0; 512]).is_err(), "the fallback was asked");
+}
+
+#[tokio::test]
+async fn a_domain_may_have_an_underscore() {
+    let server = name_server(|asked| vec![response(asked, FOUND, &["a"])]).await;
+    let found = urls(&resolver("", &[server]), "my_net.test").await.unwrap();
+    assert_eq!(found, ["http://a:2380", "https://a:2380"]);
 }
