@@ -43,7 +43,11 @@ async fn a_lock_and_a_leadership_outlast_the_leader_of_the_cluster() -> Result<(
         let token = held.token();
         held.release().await?;
         assert!(waiter.granted().await?.token() > token);
-        Ok(())
+
+        // The close ends the client's own runtime.
+        let held = first.lock("last").acquire().await?;
+        let (released, closed) = tokio::join!(biased; held.release(), first.close());
+        closed.and(released)
     };
     within(PATIENCE, "the scenario", scenario).await
 }

@@ -280,7 +280,9 @@ impl Grant {
             return Err(Loss::new(Cause::Forked).into());
         }
         let view = self.view.clone();
-        session.within(async move { view.wait_for(|it| it.left.clone()).await }).await
+        let waited = session.within(async move { view.wait_for(|it| it.left.clone()).await }).await;
+        // A close ends the runtime of that wait, perhaps before it has seen the result.
+        self.view.state.borrow().left.clone().unwrap_or(waited)
     }
 
     /// Waits for the next request from another client to release the locks. The holder decides. Each request is
