@@ -93,7 +93,7 @@ def command(program: str) -> list[str]:
         case ["go", client]:
             return [go("loop", client)]
         case ["fleet", "python"]:
-            return python(ROOT / "clients/python/benches/fleet.py")
+            return python(BENCHES / "python/fleet.py")
         case ["fleet", "rust"]:
             return command("rust:fleet")
         case ["fleet", "go"]:
