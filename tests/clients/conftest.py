@@ -9,7 +9,7 @@ from drivers import CLIENTS
 from scene import Scene
 
 # The names of the files whose tests read the manual.
-MANUAL = {"configuration", "cron", "http_examples", "jobs", "manual", "on_call", "recipes", "runs"}
+MANUAL = {"configuration", "cron", "http_wrapper", "jobs", "manual", "on_call", "recipes", "runs"}
 MANUAL |= {"pipelines", "remote_work"}
 
 

@@ -50,7 +50,7 @@ def test_an_administrator_sees_who_fills_the_cluster(page: Page, cluster: Cluste
     expect(rows(page, "Locks").first).to_be_visible()
     page.get_by_role("link", name="Usage").click()
     of_root = rows(page, "Users").filter(has_text="root")
-    expect(of_root.locator("td[data-title='Places']")).to_have_text("3")
+    expect(of_root.locator("td[data-title='Queue entries']")).to_have_text("3")
     check_layout(page, "usage")
     page.get_by_role("link", name="payroll/secret/").click()
     expect(column(page, "Largest prefixes", "Keys")).to_have_text(["1"])
