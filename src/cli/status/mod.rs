@@ -22,7 +22,7 @@ use crate::cli::client::{Cause, ClientError};
 use holdfast_base::clock::{Clock, SystemClock};
 use holdfast_base::types::Release;
 use holdfast_messages::pb::holdfastpb::OverviewResponse;
-use holdfast_server::api::holdfast::monitor::add_members_behind;
+use holdfast_server::api::holdfast::monitor::{add_members_behind, label};
 
 const OVERVIEW: &str = "/holdfast.v1.Monitor/Overview";
 /// Longer than a member waits for the others.
@@ -139,6 +139,18 @@ async fn collect(
             Some(members.into_iter().find(|it| it.id == id)?.report?.applied_index)
         };
         add_members_behind(&mut overview, 0, applied_index_of).await;
+    }
+    if overview.problems.is_empty()
+        && overview.members.iter().any(|it| !it.is_voter)
+        && let Some(source) = &source
+    {
+        // An added member gets its vote a moment after it has caught up. Until then, the next step of a rolling
+        // replacement would end the quorum. Only the list tells it from a learner, and a caller may lack the credentials.
+        let listed =
+            by_etcd_api::list(&cluster.open_only(std::slice::from_ref(source))?, limit).await;
+        let awaits_vote = |id| listed.iter().flatten().any(|it| it.id == id && !it.is_learner);
+        let added = overview.members.iter().filter(|it| !it.is_voter && awaits_vote(it.id));
+        overview.problems.extend(added.map(|it| format!("{}: it is not a voter yet", label(it))));
     }
     for member in &overview.members {
         let skipped = Release::parse(&member.release).and_then(Release::skipped_upgrade);
