@@ -11,7 +11,7 @@ use holdfast_messages::pb::holdfastpb::session_request::{Ping, Request};
 use holdfast_messages::pb::holdfastpb::session_response::Response;
 use holdfast_mvcc::DeleteRange;
 use holdfast_state_machine::Command;
-use holdfast_state_machine::testing::{grant, put};
+use holdfast_state_machine::testing::{grant, put, put_on};
 
 /// A cluster with a proxy in front of each peer port.
 struct Proxied {
@@ -52,6 +52,33 @@ async fn a_lagging_follower_renews_a_lease_that_it_has_not_applied() {
     assert_eq!(renewed.unwrap(), [Some(600), None, Some(600)]);
     assert!(renewed_at() > granted_at);
     assert!(!follower.has_lease(LeaseId(7)));
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn no_renewal_for_a_grant_overtakes_the_loss_of_its_key() {
+    let cluster = Proxied::start().await;
+    let [leader, follower] = [cluster.leader, cluster.follower].map(|n| cluster.members[n].node());
+    let key = bytes::Bytes::from("m/7");
+    let has_key = || follower.replica.view().get(&key).is_some();
+    for command in [grant(7, 600), Command::Put(put_on("m/7", "", 7))] {
+        within("a write", leader.proposer.propose(None, command)).await.unwrap();
+    }
+    eventually(follower, "the key", || has_key().then_some(())).await;
+    cluster.set_lagging(true);
+    let renew = || within("a renewal", follower.leases.lease_renew_for(LeaseId(7), &key));
+    assert_eq!(renew().await.unwrap(), Some(600), "the key is unchanged");
+
+    let delete =
+        Command::DeleteRange(DeleteRange { range: KeyRange::prefix(b"m/"), prev_kv: false });
+    within("the delete", leader.proposer.propose(None, delete)).await.unwrap();
+    let catch_up = async {
+        // No event shows that the renewal waits.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.set_lagging(false);
+    };
+    let ((renewed, had_key), ()) = tokio::join!(async { (renew().await, has_key()) }, catch_up);
+    assert_eq!((renewed.unwrap(), had_key), (Some(600), false));
 }
 
 #[tokio::test]
