@@ -99,8 +99,10 @@ impl Run {
         if disks::has_holder_ended(&record) {
             return Err("the lease ended before the faults: the run proved nothing".to_owned());
         }
+        // The witness may be at a failed member, and see the end of the lease later than the waiters.
+        let is_done = || demands.are_met() && disks::has_holder_ended(&record);
         // The further demands are checked in any case, because they may show the cause.
-        let waited = self.wait(sim, "the waiters", WAIT_LIMIT, || demands.are_met());
+        let waited = self.wait(sim, "the waiters", WAIT_LIMIT, is_done);
         let mut unmet = demands.take();
         if !disks::has_holder_ended(&record) {
             unmet.push("the dead holder's lease ends".to_owned());
