@@ -103,11 +103,7 @@ tool_disks() {
 
 # Compilers and linters.
 tool_cc() { debian cc build-essential; }
-tool_oldest_rust() {
-    local rust
-    rust=$(oldest_rust_version)
-    conda rust "rust=$rust" rust-std-{aarch64-apple-darwin,{aarch64,x86_64}-unknown-linux-gnu,x86_64-pc-windows-msvc}="$rust"
-}
+tool_rust_targets() { rustup target add aarch64-apple-darwin {aarch64,x86_64}-unknown-linux-gnu x86_64-pc-windows-msvc; }
 tool_rustfmt() { cargo fmt --version > /dev/null 2>&1 || must rustup component add rustfmt; }
 tool_clippy() { cargo clippy --version > /dev/null 2>&1 || must rustup component add clippy; }
 tool_cargo_deny() { exists cargo-deny || conda cargo-deny cargo-deny=0.19.0; }
@@ -288,13 +284,9 @@ tool_optimized() {
 
 # The static program that deploy/package ships for arm64.
 tool_arm64() {
-    local PATH=$PATH
     [ "$(uname -m)" = x86_64 ] && tool_cc || return 1
     debian aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu && debian /usr/aarch64-linux-gnu/lib/libc.a libc6-dev-arm64-cross || return 1
-    if [ ! -d "$(rustc --print target-libdir --target aarch64-unknown-linux-gnu)" ] && ! rustup target add aarch64-unknown-linux-gnu; then
-        echo "left out: Rust $(rust_version) for arm64, which lacks that target; the oldest supported Rust builds the program"
-        tool_oldest_rust || return 1
-    fi
+    [ -d "$(rustc --print target-libdir --target aarch64-unknown-linux-gnu)" ] || rustup target add aarch64-unknown-linux-gnu || return 1
     must env CROSS=aarch64 CARGO_TARGET_DIR="$CARGO_TARGET_DIR/arm64" deploy/build-static
     export HOLDFAST_ARM64_BIN=$tools/arm64/holdfast
     must install -D target/static-aarch64/holdfast "$HOLDFAST_ARM64_BIN"
