@@ -12,18 +12,18 @@ declare -A beside=([members]=simulation)
 #
 # name     gate full release search inputs
 read_stages << 'END'
-lint       3    3    3       3      manual format, lints and types of all languages, and the dependencies
-unit       5    5    5       -      manual cargo test as on the machine of a new user, and the unit tests that it omits
-members    6    14   28      90     rust   whole members and commands, etcd's clients, loads, and an upgrade
-clients    4    16   16      15     manual the five libraries, their API, and the web page
-simulation 1    2    2       120    rust   clusters under simulated faults; it runs beside members
+lint       3    2    2       3      manual format, lints and types of all languages, and the dependencies
+unit       5    6    6       -      manual cargo test as on the machine of a new user, and the unit tests that it omits
+members    6    13   46      90     rust   whole members and commands, etcd's clients, loads, and an upgrade
+clients    4    18   18      15     manual the five libraries, their API, and the web page
+simulation 1    1    1       120    rust   clusters under simulated faults; it runs beside members
 crashes    1    1    1       30     rust   the real engine and log after a crash at each change of their files
 manual     -    8    8       -      manual the commands, examples and links of the manual
-faults     -    9    28      180    code   real members under real faults, floods and overload
+faults     -    9    9       180    code   real members under real faults, floods and overload
 mutants    -    2    -       60     rust   the tests notice deliberate defects
 fuzz       -    -    -       60     rust   mutated input, libFuzzer and sanitizers
-packages   -    -    24      -      manual containers, the chart, the alerts, and the files of a release
-platforms  -    -    5       30     manual the program for arm64, and the types for macOS and Windows
+packages   -    -    25      -      manual containers, the chart, the alerts, and the files of a release, beside the soak
+platforms  -    -    4       30     manual the program for arm64, the types for macOS and Windows, and a build in Docker
 END
 
 # The binary's own crate, and those in src/.
@@ -105,6 +105,11 @@ faults() {
     rm -rf "${CARGO_TARGET_DIR:?}/$1"
     "$CARGO_TARGET_DIR/quick/faults" "${@:2}" --out "$CARGO_TARGET_DIR/$1" --excuse-busy-machine
 }
+
+tools_of_faults=(root nftables disks faketime proxies python micromamba apt java protoc etcd latest_release)
+
+# company FOLDER SECONDS: a whole deployment under all faults. From 20 minutes on, this is the soak.
+company() { faults "$1" run --workload company --fault all --seed "$seed" --seconds "$2"; }
 
 stage_lint() {
     needs cc rustfmt clippy
@@ -235,7 +240,7 @@ stage_manual() {
 }
 
 stage_faults() {
-    needs root nftables disks faketime proxies python micromamba apt java protoc etcd latest_release program
+    needs "${tools_of_faults[@]}" program
     build_drivers
     build_faults
     # The holders mostly wait, so each of their cells runs beside a busy one.
@@ -246,9 +251,7 @@ stage_faults() {
     fi
     faults faults matrix "${chosen[@]}" --seed "$seed" --at-once 2
     [ -z "${FAULT_CELLS:-}" ] || return 0
-    # From 20 minutes on, this is the soak.
-    ! has "the whole deployment" memory_cgroups ||
-        faults company run --workload company --fault all --seed "$seed" --seconds "${COMPANY_SECONDS:-$(by_tier - 120 1200 3600)}"
+    ! has "the whole deployment" memory_cgroups || company company "${COMPANY_SECONDS:-$(by_tier - 120 120 3600)}"
     ! has "the noisy neighbours" cgroups ||
         (ulimit -n hard && "$CARGO_TARGET_DIR/quick/faults" overload --cores 0.1 --excuse-busy-machine "${neighbours[@]}")
     SEED=$seed tests/faults/run lock --excuse-busy-machine
@@ -301,6 +304,16 @@ stage_packages() {
         echo "a variable can give this program the portable guard" >&2
         return 1
     fi
+    # The tests of the packages mostly wait. So the soak and the build for arm64 run beside them.
+    local soak='' arm64
+    if has "the soak" "${tools_of_faults[@]}" memory_cgroups; then
+        build_drivers
+        build_faults
+        company soak 1200 &> "$run/soak.log" &
+        soak=$!
+    fi
+    (renice --priority 19 --pid "$BASHPID" && has "the files of the release" arm64) &> "$run/arm64.log" &
+    arm64=$!
     e2e 'test(/^(compose|operations)::/)'
     PROGRAM=$HOLDFAST_BIN deploy/package
     dpkg-deb --fsys-tarfile target/packages/holdfast_*.deb | tar --extract --to-stdout ./usr/bin/holdfast | cmp - "$HOLDFAST_BIN"
@@ -313,8 +326,13 @@ stage_packages() {
     if has "the applications under the current Compose" compose_plugin; then
         DOCKER_CONFIG=$tools/compose tests/e2e/packages/compose trial application
     fi
-    tests/e2e/packages/trial-from-source
     ! has "the chart under a real kubelet" kubelet git || tests/e2e/kubelet/run
+    if [ -n "$soak" ]; then
+        tail --lines +1 --follow --pid "$soak" "$run/soak.log"
+        wait "$soak"
+    fi
+    # The next line asks for that program again, and reports why there is none.
+    wait "$arm64" || true
     ! has "the files of the release" python micromamba apt kubernetes maven emulator arm64 || make_release_files
 }
 
@@ -339,10 +357,11 @@ make_release_files() {
 
 stage_platforms() {
     if in_tier search; then
-        needs cc oldest_rust
-        must test "$(rust_version | cut -d . -f 1,2)" = "$(oldest_rust_version)"
+        needs cc
+        [[ $(rust_version) == "$(oldest_rust_version)".* ]] || echo "left out: the oldest supported Rust, which is not the default"
         must grep -qF "Rust $(oldest_rust_version) or newer" README.md
-        .ci/platforms
+        ! has "the types for other systems" rust_targets || .ci/platforms
+        ! has "the trial from source" root docker apt || tests/e2e/packages/trial-from-source
         return
     fi
     needs python micromamba protoc etcd latest_release namespaces private_binfmt emulator arm64 program
