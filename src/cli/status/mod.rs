@@ -145,7 +145,8 @@ async fn collect(
         && let Some(source) = &source
     {
         // An added member gets its vote a moment after it has caught up. Until then, the next step of a rolling
-        // replacement would end the quorum. Only the list tells it from a learner, and a caller may lack the credentials.
+        // replacement would end the quorum. Only `MemberList` distinguishes it from a learner. That call may need
+        // credentials, and `status` must work without them, so its failure is no problem of the cluster.
         let listed =
             by_etcd_api::list(&cluster.open_only(std::slice::from_ref(source))?, limit).await;
         let awaits_vote = |id| listed.iter().flatten().any(|it| it.id == id && !it.is_learner);
