@@ -5,13 +5,12 @@ use std::io::{self, IsTerminal, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{self, ExitCode};
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
-use holdfast::cli;
+use holdfast::{allocator, cli};
 use holdfast_base::clock::SystemClock;
-use holdfast_base::metrics::{memory_limit_bytes, return_expired_memory, use_huge_pages};
+use holdfast_base::metrics::use_huge_pages;
 use holdfast_common::secrets::hide;
 use holdfast_server::config::{
     self, CommandLine, Config, ENVIRONMENT_HELP, InvokedAs, ServerArgs, one_line,
@@ -172,58 +171,6 @@ fn print_etcd_version() -> ExitCode {
     print(format!("etcd Version: {etcd}\nHoldfast Version: {own}\n").as_bytes())
 }
 
-/// How long the allocator keeps unused memory.
-const MEMORY_RETENTION: Duration = Duration::from_secs(30);
-/// How often memory that has been unused for [`MEMORY_RETENTION`] is returned to the system.
-const PURGE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Makes the allocator keep freed memory for a while before it returns it to the system.
-///
-/// Returning it at once in small pieces splits the kernel's large pages, and the kernel has to zero every piece
-/// that is allocated again. On a virtual machine the first use of a page costs several times that. Never returning
-/// it would keep the peak memory allocated.
-fn delay_memory_purge() {
-    delay_libc_memory_purge();
-    let milliseconds = MEMORY_RETENTION.as_millis().try_into().expect("the delay is a few seconds");
-    // SAFETY: sets a numeric allocator option; allowed at any time, from any thread.
-    unsafe { libmimalloc_sys::mi_option_set(libmimalloc_sys::mi_option_purge_delay, milliseconds) }
-}
-
-/// Does the same for the C library's allocator, which one C dependency uses: compressing each page of the state
-/// allocates a megabyte.
-fn delay_libc_memory_purge() {
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    for (number, bytes) in [(libc::M_MMAP_THRESHOLD, 32 << 20), (libc::M_TRIM_THRESHOLD, 8 << 20)] {
-        // SAFETY: sets a numeric allocator option, before there are other threads.
-        unsafe { libc::mallopt(number, bytes) };
-    }
-}
-
-/// Returns unused memory regularly. The allocator itself does so only when it is called, which is rare in an
-/// idle member. Also reports a lowered memory limit. No result depends on the timing of this thread.
-#[allow(clippy::disallowed_methods)]
-fn spawn_memory_thread() {
-    let mut lowest_bytes = memory_limit_bytes();
-    let collect = move || loop {
-        std::thread::sleep(PURGE_INTERVAL);
-        return_expired_memory();
-        let limit_bytes = memory_limit_bytes();
-        if limit_bytes.is_some() && limit_bytes < lowest_bytes {
-            lowest_bytes = limit_bytes;
-            tracing::warn!(
-                limit_bytes,
-                "the memory limit was lowered, but this member plans with the limit at its start, and may be \
-                 killed: restart it"
-            );
-        }
-    };
-    let started = std::thread::Builder::new().name("memory".to_owned()).spawn(collect);
-    if let Err(error) = started {
-        tracing::warn!(%error, "cannot start the thread that returns unused memory to the system; memory \
-            may be released late");
-    }
-}
-
 /// Keeps sled from running the program `sync`. It writes out all file systems of the machine, and hangs if one
 /// of them hangs. The state's own files are synced when it is opened (`sled_store/sled.rs`). A member
 /// runs no other programs.
@@ -251,7 +198,7 @@ fn avoid_name_service_plugins() {
 
 fn main() -> ExitCode {
     avoid_name_service_plugins();
-    delay_memory_purge();
+    allocator::delay_memory_purge();
     // A member enables huge pages later, once its data would fill several of them: `node/memory/huge_pages.rs`.
     use_huge_pages(false);
     // SAFETY: no other threads exist yet.
@@ -370,7 +317,7 @@ fn serve(config: Config) -> ExitCode {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    spawn_memory_thread();
+    allocator::spawn_memory_thread();
     let runtime = match cli::runtime(config.worker_threads) {
         Ok(runtime) => runtime,
         Err(error) => return exit_after_log(error),
