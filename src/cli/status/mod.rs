@@ -21,6 +21,7 @@ use super::{duration, notice};
 use crate::cli::client::{Cause, ClientError};
 use holdfast_base::clock::{Clock, SystemClock};
 use holdfast_base::types::Release;
+use holdfast_messages::pb::etcdserverpb::MemberListResponse;
 use holdfast_messages::pb::holdfastpb::OverviewResponse;
 use holdfast_server::api::holdfast::monitor::{add_members_behind, label};
 
@@ -145,13 +146,10 @@ async fn collect(
         && let Some(source) = &source
     {
         // An added member gets its vote a moment after it has caught up. Until then, the next step of a rolling
-        // replacement would end the quorum. Only `MemberList` distinguishes it from a learner. That call may need
-        // credentials, and `status` must work without them, so its failure is no problem of the cluster.
-        let listed =
-            by_etcd_api::list(&cluster.open_only(std::slice::from_ref(source))?, limit).await;
-        let awaits_vote = |id| listed.iter().flatten().any(|it| it.id == id && !it.is_learner);
-        let added = overview.members.iter().filter(|it| !it.is_voter && awaits_vote(it.id));
-        overview.problems.extend(added.map(|it| format!("{}: it is not a voter yet", label(it))));
+        // replacement would end the quorum. Only `MemberList` distinguishes it from a learner.
+        let member = cluster.open_only(std::slice::from_ref(source))?;
+        let listed = member.call_once(limit, "Cluster/MemberList", ()).await;
+        overview.problems = missing_votes(&overview, listed);
     }
     for member in &overview.members {
         let skipped = Release::parse(&member.release).and_then(Release::skipped_upgrade);
@@ -161,6 +159,24 @@ async fn collect(
     let source = source.or(others.pop());
     failures::add(&mut overview, failures, cluster, source).await;
     Ok(overview)
+}
+
+/// The problems of the members that were added as voters, and have no vote.
+fn missing_votes(
+    overview: &OverviewResponse,
+    listed: Result<MemberListResponse, tonic::Status>,
+) -> Vec<String> {
+    let listed = match listed {
+        Ok(listed) => listed.members,
+        Err(it) if it.code() == Code::Unavailable || Cause::of(&it) == Some(Cause::TimedOut) => {
+            return vec![format!("cannot tell whether all voters have a vote: {}", it.message())];
+        }
+        // The call may need credentials, and `status` must work without them.
+        Err(_) => return Vec::new(),
+    };
+    let is_listed_voter = |id| listed.iter().any(|it| it.id == id && !it.is_learner);
+    let added = overview.members.iter().filter(|it| !it.is_voter && is_listed_voter(it.id));
+    added.map(|it| format!("{}: it is not a voter yet", label(it))).collect()
 }
 
 /// A newer overview from `source`, or without one from the endpoints `others`, which lack that method.
@@ -181,3 +197,6 @@ async fn ask_again(
 fn lacks_method(status: &tonic::Status) -> bool {
     status.code() == Code::Unimplemented || crate::cli::client::endpoints::is_learner_error(status)
 }
+
+#[cfg(test)]
+mod tests;
