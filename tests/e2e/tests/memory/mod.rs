@@ -1,7 +1,7 @@
 //! Whatever its clients do, a member with 512 MiB stays alive, serves locks, and raises no alarm. One that is
 //! filled starts again.
 //!
-//! Each test prints the member's peak. Those with very many calls or much data run only in `.ci/run slow`.
+//! Each test prints the member's peak. Those with very many calls or much data run only in `.ci/run search`.
 
 mod member;
 mod stalled;
