@@ -15,9 +15,9 @@ declare -A ahead=([release]=members)
 # name     gate full release search inputs
 read_stages << 'END'
 lint       3    2    3       3      manual format, lints and types of all languages, and the dependencies
-unit       5    6    8       -      manual cargo test as on the machine of a new user, and the unit tests that it omits
-members    6    13   41      90     rust   whole members and commands, etcd's clients, loads, and an upgrade
-clients    4    18   17      15     manual the five libraries, their API, and the web page
+unit       5    6    10      -      manual cargo test as on the machine of a new user, and the unit tests that it omits
+members    6    13   38      90     rust   whole members and commands, etcd's clients, loads, and an upgrade
+clients    4    18   19      15     manual the five libraries, their API, and the web page
 simulation 1    1    1       120    rust   clusters under simulated faults; it runs beside members
 crashes    1    1    1       30     rust   the real engine and log after a crash at each change of their files
 manual     -    8    8       -      manual the commands, examples and links of the manual
@@ -25,7 +25,7 @@ faults     -    9    9       180    code   real members under real faults, flood
 mutants    -    2    -       60     rust   the tests notice deliberate defects
 fuzz       -    -    -       60     rust   mutated input, libFuzzer and sanitizers
 packages   -    -    28      -      manual containers, the chart, the alerts, and the files of a release, beside the soak
-platforms  -    -    4       30     manual the program for arm64, the types for macOS and Windows, and a build in Docker
+platforms  -    -    3       30     manual the program for arm64, the types for macOS and Windows, and a build in Docker
 END
 
 # The binary's own crate, and those in src/.
