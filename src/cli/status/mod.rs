@@ -168,7 +168,10 @@ fn missing_votes(
 ) -> Vec<String> {
     let listed = match listed {
         Ok(listed) => listed.members,
-        Err(it) if it.code() == Code::Unavailable || Cause::of(&it) == Some(Cause::TimedOut) => {
+        Err(it)
+            if matches!(it.code(), Code::Unavailable | Code::ResourceExhausted)
+                || Cause::of(&it) == Some(Cause::TimedOut) =>
+        {
             return vec![format!("cannot tell whether all voters have a vote: {}", it.message())];
         }
         // The call may need credentials, and `status` must work without them.

@@ -31,7 +31,8 @@ fn a_voter_without_a_vote_is_a_problem_and_a_learner_is_none() {
 
 #[test]
 fn a_lost_list_is_a_problem_and_missing_credentials_are_none() {
-    for lost in [Status::deadline_exceeded("lost"), Status::unavailable("lost")] {
+    for code in [Code::DeadlineExceeded, Code::Unavailable, Code::ResourceExhausted] {
+        let lost = Status::new(code, "lost");
         assert_eq!(problems(Err(lost)), ["cannot tell whether all voters have a vote: lost"]);
     }
     assert_eq!(problems(Err(AuthRejection::UserEmpty.into())), [""; 0]);
