@@ -11,7 +11,7 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Makes the allocator keep freed memory for a while before it returns it to the system.
 ///
-/// Returning it at once in small pieces splits the kernel's large pages, and the kernel has to zero every piece
+/// Returning it at once splits the kernel's large pages, and the kernel has to zero every piece
 /// that is allocated again. On a virtual machine the first use of a page costs several times that. Never returning
 /// it would keep the peak memory allocated.
 pub fn delay_memory_purge() {
