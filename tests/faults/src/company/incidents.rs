@@ -106,13 +106,20 @@ impl<'a> Incidents<'a> {
 
     /// The part after the fault.
     pub async fn end(&mut self, incident: Incident) {
-        if incident != Incident::FullStore {
-            return;
+        let (ended, failure) = match incident {
+            // By default, history stays until the store is full. One flood can write more of it than all other work of a
+            // run, and the rule `growth` would take that data for a leak.
+            Incident::Flood(..) => (self.compact().await, "the history of a flood stays"),
+            Incident::FullStore => {
+                let ended = self.make_room().await;
+                self.journal.add(Entry::FullStore(Period::since(self.full_since)));
+                (ended, "the store stays full")
+            }
+            _ => return,
+        };
+        if let Err(error) = ended {
+            self.log.record(EventKind::Broken { what: format!("{failure}: {error}") });
         }
-        if let Err(error) = self.make_room().await {
-            self.log.record(EventKind::Broken { what: format!("the store stays full: {error}") });
-        }
-        self.journal.add(Entry::FullStore(Period::since(self.full_since)));
     }
 
     fn record(&self, incident: Incident, evidence: Outcome<String>) {
@@ -170,11 +177,9 @@ impl<'a> Incidents<'a> {
         }
     }
 
-    /// Follows "Full store" in `docs/recovery.md`.
-    async fn make_room(&self) -> Outcome<()> {
+    async fn compact(&self) -> Outcome<()> {
         self.at_any_member(async |member| {
             let mut client = self.root.client(member).await;
-            client.delete(STOCK, Some(DeleteOptions::new().with_prefix())).await?;
             let read = client.get(STOCK, None).await?;
             match client.compact(read.header().ok_or("no header")?.revision(), None).await {
                 // The cluster compacts a full store by itself too.
@@ -184,7 +189,17 @@ impl<'a> Incidents<'a> {
                 _ => Ok(()),
             }
         })
+        .await
+    }
+
+    /// Follows "Full store" in `docs/recovery.md`.
+    async fn make_room(&self) -> Outcome<()> {
+        self.at_any_member(async |member| {
+            let mut client = self.root.client(member).await;
+            Ok(client.delete(STOCK, Some(DeleteOptions::new().with_prefix())).await?)
+        })
         .await?;
+        self.compact().await?;
         self.at_any_member(async |_| {
             for member in 0..self.root.size() {
                 if self.has_alarm(member).await? {

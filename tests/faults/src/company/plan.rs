@@ -93,7 +93,7 @@ pub struct Episode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Incident {
     None,
-    /// This neighbour floods a member.
+    /// This neighbour floods a member, and the operator compacts the history after the fault.
     Flood(&'static str, usize),
     /// A neighbour fills the store before the fault, and the operator makes room after it.
     FullStore,
