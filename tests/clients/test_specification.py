@@ -81,6 +81,18 @@ def test_a_release_is_confirmed_only_by_the_cluster(scene: Scene) -> None:
     waiting.succeeds()
 
 
+@pytest.mark.parametrize("waits_first", [True, False])
+def test_a_close_without_a_response_confirms_no_release(scene: Scene, waits_first: bool) -> None:
+    scene.connect(grace=0.5, timeout=5)
+    scene.server.closes = False
+    held, _ = scene.hold("a", token=5)
+    held.release().succeeds()
+    scene.stream.expect("leave")
+    waiting = held.guard("wait_released") if waits_first else None
+    scene.driver.start("close").next("done")
+    (waiting or held.guard("wait_released")).fails("closed", "unavailable")
+
+
 def test_busy_means_that_the_cluster_has_said_so(scene: Scene) -> None:
     scene.connect()
     scene.enter(lock("a"), wait=0.2)[0].fails("unavailable")
