@@ -40,11 +40,7 @@ pub(super) async fn add(
 
 /// An overview has no addresses. `None` if the list needs a login that is missing or fails.
 async fn members(cluster: &ClusterOptions, source: String) -> Option<Vec<Member>> {
-    let member = match cluster.login.would_ask() {
-        true => cluster.open_without_login(&[source]),
-        false => cluster.open_only(&[source]),
-    };
-    list(&member.ok()?, LIST_TIMEOUT).await.ok()
+    list(&super::open_unattended(cluster, source).ok()?, LIST_TIMEOUT).await.ok()
 }
 
 /// The problem of the silent member that advertises `endpoint`.

@@ -11,13 +11,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use tonic::Code;
 
 use self::failures::FailedEndpoint;
 use super::cluster::ClusterOptions;
 use super::output::{OutputOptions, json_line, print_report};
 use super::{duration, notice};
+use crate::cli::client::endpoints::{Endpoints, is_learner_error};
 use crate::cli::client::{Cause, ClientError};
 use holdfast_base::clock::{Clock, SystemClock};
 use holdfast_base::types::Release;
@@ -115,6 +116,7 @@ async fn collect(
         }
     }
     let answering = |it: &OverviewResponse| it.members.iter().filter(|it| it.answers).count();
+    let sources = Vec::from_iter(overviews.iter().map(|(endpoint, _)| endpoint.clone()));
     let best = overviews.into_iter().max_by_key(|(_, it)| answering(it));
     let (source, best) = best.unzip();
     let mut overview = match best {
@@ -141,15 +143,14 @@ async fn collect(
         };
         add_members_behind(&mut overview, 0, applied_index_of).await;
     }
-    if overview.problems.is_empty()
-        && overview.members.iter().any(|it| !it.is_voter)
-        && let Some(source) = &source
-    {
+    if overview.problems.is_empty() && overview.members.iter().any(|it| !it.is_voter) {
         // An added member gets its vote a moment after it has caught up. Until then, the next step of a rolling
-        // replacement would end the quorum. Only `MemberList` distinguishes it from a learner.
-        let member = cluster.open_only(std::slice::from_ref(source))?;
-        let listed = member.call_once(limit, "Cluster/MemberList", ()).await;
-        overview.problems = missing_votes(&overview, listed);
+        // replacement would end the quorum. Only `MemberList` distinguishes it from a learner, and learners refuse that.
+        let lists = sources.into_iter().map(async |source| {
+            let member = open_unattended(cluster, source)?;
+            Ok::<_, ClientError>(member.call_once(limit, "Cluster/MemberList", ()).await)
+        });
+        overview.problems = missing_votes(&overview, &try_join_all(lists).await?);
     }
     for member in &overview.members {
         let skipped = Release::parse(&member.release).and_then(Release::skipped_upgrade);
@@ -161,23 +162,28 @@ async fn collect(
     Ok(overview)
 }
 
+/// Logs in only if the password is at hand, because `status` must work without one.
+fn open_unattended(cluster: &ClusterOptions, endpoint: String) -> Result<Endpoints, ClientError> {
+    let endpoints = [endpoint];
+    let with_login = (!cluster.login.would_ask()).then(|| cluster.open_only(&endpoints));
+    with_login.and_then(Result::ok).map_or_else(|| cluster.open_without_login(&endpoints), Ok)
+}
+
 /// The problems of the members that were added as voters, and have no vote.
 fn missing_votes(
     overview: &OverviewResponse,
-    listed: Result<MemberListResponse, tonic::Status>,
+    lists: &[Result<MemberListResponse, tonic::Status>],
 ) -> Vec<String> {
-    let listed = match listed {
-        Ok(listed) => listed.members,
-        Err(it)
-            if matches!(it.code(), Code::Unavailable | Code::ResourceExhausted)
-                || Cause::of(&it) == Some(Cause::TimedOut) =>
-        {
-            return vec![format!("cannot tell whether all voters have a vote: {}", it.message())];
-        }
-        // The call may need credentials, and `status` must work without them.
-        Err(_) => return Vec::new(),
+    let Some(list) = lists.iter().flatten().next() else {
+        // Other errors are those of a learner, or of missing credentials.
+        let lost = lists.iter().filter_map(|it| it.as_ref().err()).find(|it| {
+            matches!(it.code(), Code::Unavailable | Code::ResourceExhausted)
+                || Cause::of(it) == Some(Cause::TimedOut)
+        });
+        let problem = "cannot tell whether all voters have a vote";
+        return Vec::from_iter(lost.map(|it| format!("{problem}: {}", it.message())));
     };
-    let is_listed_voter = |id| listed.iter().any(|it| it.id == id && !it.is_learner);
+    let is_listed_voter = |id| list.members.iter().any(|it| it.id == id && !it.is_learner);
     let added = overview.members.iter().filter(|it| !it.is_voter && is_listed_voter(it.id));
     added.map(|it| format!("{}: it is not a voter yet", label(it))).collect()
 }
@@ -198,7 +204,7 @@ async fn ask_again(
 
 /// Whether the endpoint may be etcd, whose learners refuse unknown methods like most others.
 fn lacks_method(status: &tonic::Status) -> bool {
-    status.code() == Code::Unimplemented || crate::cli::client::endpoints::is_learner_error(status)
+    status.code() == Code::Unimplemented || is_learner_error(status)
 }
 
 #[cfg(test)]

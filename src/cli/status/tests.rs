@@ -1,12 +1,13 @@
 //! When a member without a vote makes `status` fail.
 
 use super::*;
+use holdfast_grpc::status::Refusal;
 use holdfast_messages::pb::etcdserverpb::Member;
 use holdfast_messages::pb::holdfastpb::MemberOverview;
 use holdfast_state_machine::AuthRejection;
 use tonic::Status;
 
-/// The problems of a cluster in which only the second member has no vote.
+/// The problems of a cluster in which only the second member has no vote. A learner has refused the list before.
 fn problems(listed: Result<MemberListResponse, Status>) -> Vec<String> {
     let member = |id| MemberOverview {
         id,
@@ -15,7 +16,8 @@ fn problems(listed: Result<MemberListResponse, Status>) -> Vec<String> {
         ..MemberOverview::default()
     };
     let members = (1..=3).map(member).collect();
-    missing_votes(&OverviewResponse { members, ..OverviewResponse::default() }, listed)
+    let lists = [Err(Refusal::Learner.into()), listed];
+    missing_votes(&OverviewResponse { members, ..OverviewResponse::default() }, &lists)
 }
 
 fn list(learner: Option<u64>) -> MemberListResponse {

@@ -382,6 +382,11 @@ async fn a_learner_installs_a_snapshot_serves_only_local_reads_and_is_promoted()
     }
     let (own, is_learner) = find_member(&cluster, 0, learner).await.expect("it is a member");
     assert!(is_learner);
+    // A learner makes `status` ask for the list of members, but that must not require a password.
+    let endpoints = format!("--endpoints={},{}", cluster.endpoint(0), cluster.endpoint(learner));
+    let line = ["status", "--user=root", "--wait=1m", &endpoints].map(str::to_owned);
+    let shown = run_to_end(cluster.dir(), &line, Duration::from_secs(90)).await.expect("it ends");
+    assert!(shown.exit == Exit::Code(0) && shown.stdout.contains("learner"), "{shown:?}");
     let mut asked = cluster.client(0).await;
     let transfer = status_of(asked.move_leader(own).await);
     assert_eq!(transfer.0, Code::FailedPrecondition);
