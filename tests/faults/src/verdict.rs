@@ -34,7 +34,7 @@ pub const VERDICT: &str = "verdict.json";
 const CATCH_UP_LIMIT_MS: u64 = 8000;
 
 /// Resource usage must not grow in a run of `company` that lasts at least this long. No other workload compacts.
-const GROWTH_CHECK_SECONDS: u64 = 20 * 60;
+pub const GROWTH_CHECK_SECONDS: u64 = 20 * 60;
 /// The allocator keeps the memory of an emptied store for 30 s. This allows for one restart in that time.
 const MEMORY_RETURN: Duration = Duration::from_secs(60);
 

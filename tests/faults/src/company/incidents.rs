@@ -22,6 +22,8 @@ use crate::record::{EventKind, EventLog};
 use crate::workloads::libraries::Workers;
 
 const FLOOD_DURATION: Duration = Duration::from_secs(10);
+/// The keys and locks of the floods.
+const NOISE: &str = "noise";
 /// The neighbour's values, which fill the store.
 const STOCK: &str = "stock/";
 const STOCK_VALUE_BYTES: usize = 256 << 10;
@@ -56,7 +58,7 @@ impl<'a> Incidents<'a> {
         journal: Journal,
     ) -> Result<Incidents<'a>, String> {
         machines.order("ready").await?;
-        let noisy = root.add_user("noisy", &["data/", "noise", STOCK]).await;
+        let noisy = root.add_user("noisy", &["data/", NOISE, STOCK]).await;
         let filled = fill(&mut root.client(0).await, "data/", DATA_KEYS, 0).await;
         filled.map_err(|error| format!("the neighbour has no data: {error}"))?;
         let neighbours = table::read().map_err(|error| error.to_string())?;
@@ -109,7 +111,7 @@ impl<'a> Incidents<'a> {
         let (ended, failure) = match incident {
             // By default, history stays until the store is full. One flood can write more of it than all other work of a
             // run, and the rule `growth` would take that data for a leak.
-            Incident::Flood(..) => (self.compact().await, "the history of a flood stays"),
+            Incident::Flood(..) => (self.remove(NOISE).await, "the data of a flood stay"),
             Incident::FullStore => {
                 let ended = self.make_room().await;
                 self.journal.add(Entry::FullStore(Period::since(self.full_since)));
@@ -177,10 +179,12 @@ impl<'a> Incidents<'a> {
         }
     }
 
-    async fn compact(&self) -> Outcome<()> {
+    /// Deletes the keys with `prefix`, and compacts the history.
+    async fn remove(&self, prefix: &str) -> Outcome<()> {
         self.at_any_member(async |member| {
             let mut client = self.root.client(member).await;
-            let read = client.get(STOCK, None).await?;
+            client.delete(prefix, Some(DeleteOptions::new().with_prefix())).await?;
+            let read = client.get(prefix, None).await?;
             match client.compact(read.header().ok_or("no header")?.revision(), None).await {
                 // The cluster compacts a full store by itself too.
                 Err(error) if !error.to_string().contains("has been compacted") => {
@@ -194,12 +198,7 @@ impl<'a> Incidents<'a> {
 
     /// Follows "Full store" in `docs/recovery.md`.
     async fn make_room(&self) -> Outcome<()> {
-        self.at_any_member(async |member| {
-            let mut client = self.root.client(member).await;
-            Ok(client.delete(STOCK, Some(DeleteOptions::new().with_prefix())).await?)
-        })
-        .await?;
-        self.compact().await?;
+        self.remove(STOCK).await?;
         self.at_any_member(async |_| {
             for member in 0..self.root.size() {
                 if self.has_alarm(member).await? {

@@ -40,6 +40,7 @@ use self::tenants::Tenants;
 use crate::cell::{Fault, Setup};
 use crate::nemesis::Nemesis;
 use crate::record::{EventKind, Line};
+use crate::verdict::GROWTH_CHECK_SECONDS;
 use crate::workloads::libraries::Workers;
 
 /// It is reached long before the quota of 2 GiB.
@@ -103,6 +104,12 @@ pub async fn run(
             break;
         }
         is_serving = play(&episode, nemesis, &mut incidents).await;
+        if is_serving
+            && setup.seconds >= GROWTH_CHECK_SECONDS
+            && let Some(restart) = episode.restart()
+        {
+            is_serving = play(&restart, nemesis, &mut incidents).await;
+        }
     }
     if is_serving {
         nemesis.strike(Fault::RestartAll, Duration::ZERO).await;

@@ -93,7 +93,7 @@ pub struct Episode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Incident {
     None,
-    /// This neighbour floods a member, and the operator compacts the history after the fault.
+    /// This neighbour floods a member, and the operator removes its keys and history after the fault.
     Flood(&'static str, usize),
     /// A neighbour fills the store before the fault, and the operator makes room after it.
     FullStore,
@@ -121,6 +121,22 @@ pub struct Plan {
 /// Whether the run with this seed begins with an upgrade.
 pub fn draws_upgrade(seed: u64) -> bool {
     seed.is_multiple_of(UPGRADE_EVERY)
+}
+
+impl Episode {
+    /// The rolling restart that must follow this episode in a soak.
+    ///
+    /// The flood `sessions` keeps tens of thousands of places at once. The rows of history that are written meanwhile then
+    /// keep up to 85 MiB of nearly empty pages of the allocator. That memory is reused and does not grow, but the rule
+    /// `growth` cannot tell it from a leak. What the flood leaves in the state survives the restart, and still counts.
+    pub fn restart(&self) -> Option<Episode> {
+        matches!(self.incident, Incident::Flood("sessions", _)).then_some(Episode {
+            fault: Some(Fault::Restart),
+            duration: Duration::ZERO,
+            incident: Incident::None,
+            delay: Duration::ZERO,
+        })
+    }
 }
 
 impl Target {
