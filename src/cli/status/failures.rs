@@ -40,7 +40,7 @@ pub(super) async fn add(
 
 /// An overview has no addresses. `None` if the list needs a login that is missing or fails.
 async fn members(cluster: &ClusterOptions, source: String) -> Option<Vec<Member>> {
-    list(&super::open_unattended(cluster, source).ok()?, LIST_TIMEOUT).await.ok()
+    list(&super::open_unattended(cluster, &[source]).ok()?, LIST_TIMEOUT).await.ok()
 }
 
 /// The problem of the silent member that advertises `endpoint`.

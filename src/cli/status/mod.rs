@@ -127,7 +127,7 @@ async fn collect(
         overview.members.iter().filter_map(|it| it.report.as_ref()?.overload.as_ref());
     if overloads.any(|it| it.is_hidden) {
         // Only now, because a login needs a quorum and adds to the load. If it fails, the note asks for one.
-        let mut members = cluster.open()?.with_timeout(limit);
+        let mut members = open_unattended(cluster, &cluster.endpoints())?.with_timeout(limit);
         let has_home = members.choose_home(&clusters).is_ok();
         members.switch_to_healthy().await;
         if has_home && let Ok(named) = members.call_once(limit, OVERVIEW, ()).await {
@@ -147,7 +147,7 @@ async fn collect(
         // An added member gets its vote a moment after it has caught up. Until then, the next step of a rolling
         // replacement would end the quorum. Only `MemberList` distinguishes it from a learner, and learners refuse that.
         let lists = sources.into_iter().map(async |source| {
-            let member = open_unattended(cluster, source)?;
+            let member = open_unattended(cluster, &[source])?;
             Ok::<_, ClientError>(member.call_once(limit, "Cluster/MemberList", ()).await)
         });
         overview.problems = missing_votes(&overview, &try_join_all(lists).await?);
@@ -163,10 +163,9 @@ async fn collect(
 }
 
 /// Logs in only if the password is at hand, because `status` must work without one.
-fn open_unattended(cluster: &ClusterOptions, endpoint: String) -> Result<Endpoints, ClientError> {
-    let endpoints = [endpoint];
-    let with_login = (!cluster.login.would_ask()).then(|| cluster.open_only(&endpoints));
-    with_login.and_then(Result::ok).map_or_else(|| cluster.open_without_login(&endpoints), Ok)
+fn open_unattended(cluster: &ClusterOptions, urls: &[String]) -> Result<Endpoints, ClientError> {
+    let with_login = (!cluster.login.would_ask()).then(|| cluster.open_only(urls));
+    with_login.and_then(Result::ok).map_or_else(|| cluster.open_without_login(urls), Ok)
 }
 
 /// The problems of the members that were added as voters, and have no vote.
