@@ -4,7 +4,7 @@
 
   <groupId>holdfast</groupId>
   <artifactId>holdfast-client</artifactId>
-  <version>0.9.0</version>
+  <version>0.10.0</version>
   <name>Holdfast for Java</name>
   <description>Locks, semaphores, elections and jobs that run once, in a Holdfast cluster.</description>
 

@@ -48,7 +48,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: holdfast-backup
-              image: "holdfast:0.9.0"
+              image: "holdfast:0.10.0"
               imagePullPolicy: IfNotPresent
               # The last line of the log says why the process ended.
               terminationMessagePolicy: FallbackToLogsOnError

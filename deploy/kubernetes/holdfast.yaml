@@ -133,7 +133,7 @@ spec:
                   matchLabels: {app: holdfast}
       containers:
         - name: holdfast
-          image: "holdfast:0.9.0"
+          image: "holdfast:0.10.0"
           imagePullPolicy: IfNotPresent
           # The last line of the log says why the process ended.
           terminationMessagePolicy: FallbackToLogsOnError

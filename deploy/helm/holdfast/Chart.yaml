@@ -1,7 +1,7 @@
 apiVersion: v2
 name: holdfast
 description: Locks, leader election and replicated configuration for etcd clients
-version: 0.9.0
-appVersion: 0.9.0
+version: 0.10.0
+appVersion: 0.10.0
 # minReadySeconds of a StatefulSet.
 kubeVersion: ">=1.25.0-0"

@@ -56,7 +56,7 @@ from ._threads import (
 from ._view import Snapshot
 from ._watch import Update
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 __all__ = [
     "Ask",
