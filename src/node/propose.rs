@@ -117,8 +117,7 @@ impl Proposer {
         call.answer().await.map(each_result)
     }
 
-    /// As [`Proposer::propose_untimed`], for a series or a chain that is accepted. It works on any member,
-    /// from [`FORWARDED_SERIES_SINCE`](holdfast_state_machine::FORWARDED_SERIES_SINCE) on.
+    /// As [`Proposer::propose_untimed`], for a series or a chain that is accepted. It works on any member.
     pub async fn propose_series_untimed(
         &self,
         principal: Option<Principal>,

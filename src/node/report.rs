@@ -33,10 +33,7 @@ impl reports_server::Reports for ReportService {
         frame::decode::<()>(request.get_ref())?;
         if request.metadata().contains_key(CONNECTIONS) {
             let counts = self.node.connections_by_user().await?;
-            let mut response = Response::new(frame::encode(&counts)?);
-            // Release 0.8.0 expects it.
-            response.metadata_mut().insert(CONNECTIONS, MetadataValue::from_static("1"));
-            return Ok(response);
+            return frame::encode(&counts).map(Response::new);
         }
         frame::encode(&own_report(&self.node).encode_to_vec()).map(Response::new)
     }

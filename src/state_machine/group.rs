@@ -33,9 +33,6 @@ use super::{
 use holdfast_base::encoding;
 use holdfast_base::types::{LeaseId, Timestamp};
 
-/// The first cluster version in which every leader accepts a series from a follower, and which has chains.
-pub const FORWARDED_SERIES_SINCE: u32 = 6;
-
 const FORMAT: u8 = 4;
 const FORMAT_OF_SERIES: u8 = 5;
 const FORMAT_OF_CHAIN: u8 = 6;

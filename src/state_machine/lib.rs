@@ -63,7 +63,6 @@ pub use auth::{
 pub use command::*;
 pub use cost::{Cost, CostSource, STEPS_PER_WRITE};
 pub use digest::{DIGEST_VERSION, Digest};
-pub use group::FORWARDED_SERIES_SINCE;
 pub use incarnation::stored_incarnation;
 pub use lease::{Lease, LeaseTable, OWNERS_SINCE};
 pub use lease_keys::LeaseKeys;

@@ -64,11 +64,11 @@ impl ClusterVersion {
 
     /// The version of the previous release. No member serves clients below it.
     pub const FLOOR: ClusterVersion =
-        ClusterVersion { number: 5, release: Release { major: 0, minor: 7, patch: 0 } };
+        ClusterVersion { number: 6, release: Release { major: 0, minor: 9, patch: 0 } };
 
     /// The newest version that this release supports.
     pub const SUPPORTED: ClusterVersion =
-        ClusterVersion { number: 6, release: Release { major: 0, minor: 9, patch: 0 } };
+        ClusterVersion { number: 7, release: Release { major: 0, minor: 10, patch: 0 } };
 
     /// # Errors
     ///

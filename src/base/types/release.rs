@@ -21,7 +21,7 @@ impl Release {
     };
 
     /// The only other release whose members may run beside this one's.
-    pub const PREVIOUS: Release = Release { major: 0, minor: 8, patch: 0 };
+    pub const PREVIOUS: Release = Release { major: 0, minor: 9, patch: 0 };
 
     /// `None` for text that is no release, such as `etcd 3.7.0`.
     pub fn parse(text: &str) -> Option<Release> {

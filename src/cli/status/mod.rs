@@ -134,11 +134,11 @@ async fn collect(
             overview = named;
         }
     }
-    if overview.problems.is_empty() {
-        // Only releases from 0.9.0 on check this themselves, and an upgrade needs it most.
-        let (source, others) = (source.as_ref(), &others);
+    if overview.problems.is_empty() && source.is_none() {
+        // Our members check this themselves, but etcd's do not.
+        let others = &others;
         let applied_index_of = |id| async move {
-            let members = ask_again(cluster, source, others, limit).await?.members;
+            let members = by_etcd_api::collect(cluster, others, limit, 0).await.ok()?.members;
             Some(members.into_iter().find(|it| it.id == id)?.report?.applied_index)
         };
         add_members_behind(&mut overview, 0, applied_index_of).await;
@@ -185,20 +185,6 @@ fn missing_votes(
     let is_listed_voter = |id| list.members.iter().any(|it| it.id == id && !it.is_learner);
     let added = overview.members.iter().filter(|it| !it.is_voter && is_listed_voter(it.id));
     added.map(|it| format!("{}: it is not a voter yet", label(it))).collect()
-}
-
-/// A newer overview from `source`, or without one from the endpoints `others`, which lack that method.
-async fn ask_again(
-    cluster: &ClusterOptions,
-    source: Option<&String>,
-    others: &[String],
-    limit: Duration,
-) -> Option<OverviewResponse> {
-    let Some(source) = source else {
-        return by_etcd_api::collect(cluster, others, limit, 0).await.ok();
-    };
-    let member = cluster.open_without_login(std::slice::from_ref(source)).ok()?;
-    member.call_once(Duration::MAX, OVERVIEW, ()).await.ok()
 }
 
 /// Whether the endpoint may be etcd, whose learners refuse unknown methods like most others.

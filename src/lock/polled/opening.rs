@@ -8,9 +8,7 @@ use tokio::time::{Instant, timeout};
 use super::{Answer, CLOSE_TIMEOUT, FIRST_EPOCH, Polled, Wish};
 use holdfast_base::mutant;
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{
-    FORWARDED_SERIES_SINCE, Rejection, Reply, Right, SessionAction, SessionRejection,
-};
+use holdfast_state_machine::{Rejection, Reply, Right, SessionAction, SessionRejection};
 
 /// How often an attempt tries to open or attach, if the session ends between these two steps.
 const MAX_OPENS: usize = 3;
@@ -67,7 +65,6 @@ impl Polled {
     ) -> Result<Opened, Failure> {
         let (epoch, renewed_at, enter) = (self.new_epoch(), Instant::now(), self.enter(wish));
         let may_enter = may_enter
-            && self.node.replica.supports(FORWARDED_SERIES_SINCE)
             && !*self.node.replica.stopping().borrow()
             && !self.exists()
             && self.earlier_removal(&enter).is_none();

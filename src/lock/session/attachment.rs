@@ -8,8 +8,8 @@ use holdfast_base::types::LeaseId;
 use holdfast_node::{Applied, Caller, Node, SessionLogin};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
-    AuthRejection, Command, FORWARDED_SERIES_SINCE, Rejection, Reply, Right, SessionAction,
-    SessionCommand, SessionRejection,
+    AuthRejection, Command, Rejection, Reply, Right, SessionAction, SessionCommand,
+    SessionRejection,
 };
 
 /// A session, as one stream uses it.
@@ -101,7 +101,6 @@ impl<'a> Attachment<'a> {
         if is_open
             && let Some(login) = self.new_login()
             && let series = [first.clone(), self.command(login)]
-            && replica.supports(FORWARDED_SERIES_SINCE)
             && proposer.accepts_series(&series)
         {
             let proposal = proposer.propose_series_untimed(caller.principal().cloned(), &series);

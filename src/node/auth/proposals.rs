@@ -12,9 +12,7 @@ use tokio::time::Instant;
 use super::{Caller, Logins, Proof, old_revision_error};
 use crate::Applied;
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{
-    AuthChange, AuthRejection, Command, FORWARDED_SERIES_SINCE, Rejection,
-};
+use holdfast_state_machine::{AuthChange, AuthRejection, Command, Rejection};
 
 impl Logins {
     /// Like [`Proposer::propose`](crate::node::Proposer::propose), in the name of a client.
@@ -52,7 +50,6 @@ impl Logins {
         mut commands: &[Command],
     ) -> Result<bool, Failure> {
         if commands.len() > 1
-            && self.replica.supports(FORWARDED_SERIES_SINCE)
             && !*self.replica.stopping.borrow()
             && self.proposer.accepts_series(commands)
         {

@@ -1,7 +1,7 @@
 //! Which member should lead.
 //!
 //! A leader hands over only to a member of strictly higher [`Rank`], so the leadership cannot go round. Each ping and each
-//! answer has the rank of its sender. Release 0.8.0 does not know the number of [`Rank::Behind`], and hands nothing to such a member.
+//! answer has the rank of its sender.
 
 use std::cmp::Reverse;
 

@@ -5,18 +5,17 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etcd_client::{CompactionOptions, GetOptions, MemberAddOptions};
+use etcd_client::{CompactionOptions, GetOptions};
 use futures::{StreamExt, stream};
 use holdfast_e2e::check::{AFTER_ELECTION, SOON};
 use holdfast_e2e::lock_command::LockCommand;
 use holdfast_e2e::program::program;
 use holdfast_e2e::wire::WireClient;
 use holdfast_e2e::{Cluster, Exit, eventually};
-use holdfast_harness::Release;
 use rand::Rng;
 use tokio::task::block_in_place;
 
-use crate::upgrade::{ask, check_agreement, run};
+use crate::upgrade::check_agreement;
 
 /// Enough for many leaves, of which a start reads few through sled.
 const KEYS: usize = 1_000;
@@ -25,9 +24,6 @@ const CONCURRENT_PUTS: usize = 32;
 /// The smallest slot of sled's files.
 const SLOT_BYTES: usize = 64;
 const REWRITES: &str = "holdfast_state_rewrites_total";
-
-/// More than release 0.8.0 reads of its own membership, and less than a request may have.
-const LONG_NAME_BYTES: usize = 1_100_000;
 
 /// Gives each key a new value, and returns the values in the order of the keys.
 async fn write_all_keys(cluster: &Cluster) -> Vec<Vec<u8>> {
@@ -111,48 +107,4 @@ async fn members_keep_their_data_and_locks_when_all_their_leaves_are_damaged() {
     check_agreement(&mut cluster).await;
     assert!(holder.is_running(), "the lock was lost");
     assert_eq!(block_in_place(|| holder.release()), Some(0), "the lock was lost");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs latest_release"]
-async fn a_cluster_that_a_long_peer_url_has_stopped_starts_again_and_removes_it() {
-    let release = Release::named("0.8.0").program();
-    let mut cluster = Cluster::start_program(&release, 3, &["--strict-reconfig-check=false"]).await;
-    let values = write_all_keys(&cluster).await;
-    let url = format!("http://{}:2380", "a".repeat(LONG_NAME_BYTES));
-    let as_learner = Some(MemberAddOptions::new().with_is_learner());
-    let added = cluster.client(0).await.member_add([url], as_learner).await.expect("a learner");
-    let id = format!("{:x}", added.member().expect("a member").id());
-    for member in 0..3 {
-        cluster.wait_until_serving(member).await;
-    }
-    for member in 0..3 {
-        assert_eq!(cluster.terminate(member, AFTER_ELECTION).await, Exit::Code(0));
-    }
-    for member in 0..3 {
-        cluster.spawn(member);
-        assert_eq!(cluster.wait_for_exit(member, AFTER_ELECTION).await, Exit::Code(2));
-        cluster.wait_for_log(member, "LimitExceeded").await;
-        cluster.set_program(member, program());
-    }
-
-    cluster.start_all().await;
-    let removed = ask(&cluster, &["member", "remove", &id, "--command-timeout=30s"]).await;
-    assert_eq!(removed.exit, Exit::Code(0), "{removed:?}");
-    cluster.wait_for_supported_version().await;
-    check_agreement(&mut cluster).await;
-    let saved = ask(&cluster, &["snapshot", "save", "saved"]).await;
-    assert_eq!(saved.exit, Exit::Code(0), "{saved:?}");
-
-    cluster.kill_all();
-    for member in 0..3 {
-        fs::remove_dir_all(cluster.data_dir(member)).expect("it has data");
-        let identity = cluster.identity(member);
-        let restore = ["restore", "saved"].into_iter().chain(identity.iter().map(String::as_str));
-        let restored = run(program(), &cluster, &Vec::from_iter(restore)).await;
-        assert_eq!(restored.exit, Exit::Code(0), "{restored:?}");
-    }
-    cluster.start_all().await;
-    assert_has_values(&cluster, 0, &values).await;
-    check_agreement(&mut cluster).await;
 }

@@ -141,15 +141,11 @@ async fn del_removes_holders_waiters_and_records_only_by_force() {
     assert_eq!(job.code().await, Some(74));
 }
 
-/// As during a rolling upgrade, when the cluster cannot check the range.
+/// Against etcd, the command checks the range itself.
 #[tokio::test]
-async fn del_checks_the_range_itself_below_version_6() {
-    let (cluster, at) =
-        if is_etcd() { member().await } else { member_with(&["--holdfast-hold-version"]).await };
+async fn del_checks_a_range_of_several_pages_and_deletes_it_at_one_revision() {
+    let (cluster, at) = member().await;
     let shell = Shell::new(at);
-    if !is_etcd() {
-        assert_has(&shell.out("version").await, "cluster version 5");
-    }
     let lease = shell.lease().await;
     put_all(&cluster, [format!("a/job/{lease}")], &lease).await;
     put_all(&cluster, (0..120).map(|number| format!("a/data/{number}")), "0").await;

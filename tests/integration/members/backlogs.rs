@@ -167,7 +167,7 @@ async fn a_member_that_is_behind_and_alone_has_the_newest_log_passes_it_on_and_y
 async fn a_member_that_is_handed_the_leadership_while_it_is_behind_passes_it_on() {
     let trio = Trio::start(&["--election-timeout=2000"]).await;
     let _pause = trio.delay_late().await;
-    // A leader of 0.8.0 chooses by the stored log.
+    // openraft's own transfer looks only at the stored log.
     let raft = &trio.leader.server.member.peer_service.raft;
     raft.trigger().transfer_leader(id(&trio.late).0).await.unwrap();
     let node = trio.leader.node();

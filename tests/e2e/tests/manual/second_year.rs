@@ -11,7 +11,7 @@ use super::page::Page;
 #[ignore = "needs root namespaces latest_release"]
 fn the_holder_outlasts_every_change() {
     // The latest release with a lower cluster version, so that the upgrade has one to hold.
-    let release = Release::named("0.8.0");
+    let release = Release::named("0.9.0");
     let mut operator = Operator::new("abcdefg");
     let install = format!("dpkg --install '{}'", release.program().display());
     operator.run(&install);

@@ -19,7 +19,7 @@ const CHART: &str = "deploy/helm/holdfast";
 const OPEN: &str = "auth.enabled=false";
 const MANIFESTS: [&str; 2] = ["holdfast.yaml", "backup.yaml"];
 /// A release from before the chart and the latest one, each with its commit and a namespace.
-const RELEASES: [[&str; 3]; 1] = [["0.8.0", "998d824", "latest"]];
+const RELEASES: [[&str; 3]; 1] = [["0.9.0", "e830751", "latest"]];
 const ALL: [usize; 3] = [0, 1, 2];
 
 #[test]

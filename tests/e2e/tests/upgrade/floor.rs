@@ -21,7 +21,7 @@ async fn a_cluster_with_a_missing_founder_has_sessions() {
     cluster.spawn(1);
     for member in 0..2 {
         cluster.wait_until_serving(member).await;
-        assert_eq!(cluster.metric(member, CLUSTER_VERSION).await, Some(5.0));
+        assert_eq!(cluster.metric(member, CLUSTER_VERSION).await, Some(6.0));
         assert_locks(&cluster, member).await;
     }
     cluster.restart(2).await;
@@ -30,16 +30,17 @@ async fn a_cluster_with_a_missing_founder_has_sessions() {
 
 #[tokio::test]
 #[ignore = "needs latest_release"]
-async fn a_member_serves_beside_a_leader_of_the_latest_release_that_holds_version_0() {
+async fn a_member_serves_beside_a_leader_of_the_latest_release_that_holds_version_5() {
     let mut cluster = Cluster::prepare(3, &[]);
     hold_version(&mut cluster, true);
     (0..3).for_each(|member| cluster.set_program(member, &Release::latest().program()));
     cluster.start_all().await;
     let follower = (cluster.leader().await + 1) % 3;
-    assert_eq!(cluster.metric(follower, CLUSTER_VERSION).await, Some(0.0));
+    assert_eq!(cluster.metric(follower, CLUSTER_VERSION).await, Some(5.0));
     cluster.kill(follower);
     cluster.set_program(follower, program());
     cluster.restart(follower).await;
     assert_locks(&cluster, follower).await;
+    assert_eq!(cluster.metric(follower, CLUSTER_VERSION).await, Some(6.0));
     check_agreement(&mut cluster).await;
 }

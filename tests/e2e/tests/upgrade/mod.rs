@@ -147,7 +147,7 @@ async fn assert_refuses_data(cluster: &mut Cluster, member: usize, release: Rele
     assert_eq!(cluster.wait_for_exit(member, AFTER_ELECTION).await, Exit::Code(2), "{release:?}");
     cluster.set_program(member, &later);
     let refusal = cluster.log(member).split_off(logged);
-    assert!(refusal.contains("start release 0.9.0 or a later one"), "{release:?}: {refusal}");
+    assert!(refusal.contains("start release 0.10.0 or later"), "{release:?}: {refusal}");
 }
 
 /// All members run, have the same contents, and none has raised an alarm.

@@ -9,7 +9,7 @@ use super::*;
 #[tokio::test]
 #[ignore = "real clock"]
 async fn a_rolling_upgrade_from_an_older_release_is_refused_before_the_data_are_converted() {
-    let release = Release::named("0.7.0");
+    let release = Release::named("0.8.0");
     let unpack = |member, data: &Path| {
         files::unpack(&directory(release).join(format!("cluster.m{member}")), data);
     };
@@ -44,8 +44,8 @@ async fn a_rolling_upgrade_from_an_older_release_is_refused_before_the_data_are_
         panic!("it has started");
     };
     let refusal = refusal.to_string();
-    assert!(refusal.contains("member m2 runs release 0.7.0"), "{refusal}");
-    assert!(refusal.contains("upgrade every member to 0.8.0 first, or stop all"), "{refusal}");
+    assert!(refusal.contains("member m2 runs release 0.8.0"), "{refusal}");
+    assert!(refusal.contains("upgrade every member to 0.9.0 first, or stop all"), "{refusal}");
     assert_eq!(state(), before);
     futures::future::join_all(members.into_iter().map(Running::kill)).await;
 }
