@@ -155,13 +155,11 @@ impl Election for ElectionServices {
         &self,
         request: Request<ResignRequest>,
     ) -> Result<Response<ResignResponse>, Status> {
-        let connection = Connection::from_extensions(request.extensions());
-        let client = connection.peer_address();
+        let client = Connection::from_extensions(request.extensions()).peer_address();
         let (metadata, _, request) = request.into_parts();
         check_size(&self.queues.node, &request)?;
         let leader = leader_key(request.leader)?;
-        let login = self.caller(&metadata);
-        let caller = self.queues.server_leases.give_up(&leader.key, &connection, login).await?;
+        let caller = self.caller(&metadata).await?;
         let leave = EndingCall::Leave { key: leader.key, create_revision: leader.rev };
         let left = self.queues.node.logins.propose_for(caller, leave.by(client)).await;
         let revision = left.map_err(as_unknown)?.revision;

@@ -1,18 +1,14 @@
-//! Information about the connection of a call: the client's address, and whether the connection is still open.
+//! Information about the connection of a call, such as the client's address.
 //!
-//! The server wraps each accepted stream in [`Tracked`], and attaches a [`Connection`] to every call on
-//! it. The connection counts as closed when the stream is dropped, for whatever reason. The transport's
-//! keep-alive detects clients that have disappeared.
+//! The server wraps each accepted stream in [`Tracked`], and attaches a [`Connection`] to every call on it.
 
-use std::mem::DropGuard;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 use super::grant_tracker::GrantTracker;
@@ -24,7 +20,6 @@ pub struct Connection {
     pub peer: Option<SocketAddr>,
     /// `peer` as text, which many calls store.
     pub peer_text: Arc<str>,
-    pub lifetime: Option<Lifetime>,
     /// The round-trip time of the connection.
     pub round_trip: RoundTrip,
     /// Tracks grants that may not have reached the client.
@@ -53,32 +48,6 @@ impl Connection {
     }
 }
 
-/// Lasts as long as a connection, and counts the locks that end with it.
-#[derive(Debug, Clone)]
-pub struct Lifetime(watch::Receiver<AtomicUsize>);
-
-impl Lifetime {
-    /// Returns when the connection has closed. Until then, or until this is dropped, the connection has a lock.
-    pub async fn carry_lock(mut self) {
-        self.0.borrow().fetch_add(1, Ordering::Relaxed);
-        let _carried = DropGuard::new(self.0.clone(), |locks| {
-            _ = locks.borrow().fetch_sub(1, Ordering::Relaxed)
-        });
-        // Nothing is ever sent on it.
-        _ = self.0.changed().await;
-    }
-
-    pub fn has_locks(&self) -> bool {
-        self.0.borrow().load(Ordering::Relaxed) > 0
-    }
-}
-
-impl PartialEq for Lifetime {
-    fn eq(&self, other: &Lifetime) -> bool {
-        self.0.same_channel(&other.0)
-    }
-}
-
 /// The round-trip time at the beginning of a connection, as soon as it is measured.
 #[derive(Debug, Clone, Default)]
 pub struct RoundTrip(Arc<OnceLock<Duration>>);
@@ -94,12 +63,10 @@ impl RoundTrip {
     }
 }
 
-/// A stream that notifies its calls when it is closed.
+/// A stream with the information about its connection.
 pub struct Tracked<S = TcpStream> {
     stream: S,
     pub connection: Connection,
-    /// Dropped together with the stream.
-    _alive: watch::Sender<AtomicUsize>,
     /// Holds a place within the connection limit until the stream is closed.
     pub permit: Option<OwnedSemaphorePermit>,
     /// Cancelled when the connection must be closed for another.
@@ -111,16 +78,10 @@ pub struct Tracked<S = TcpStream> {
 impl<S> Tracked<S> {
     /// Wraps a stream of any type from `peer`.
     pub fn from_peer(stream: S, peer: Option<SocketAddr>) -> Tracked<S> {
-        let (alive, lifetime) = watch::channel(AtomicUsize::new(0));
         let peer_text = peer.map(|peer| peer.to_string().into()).unwrap_or_default();
-        let connection = Connection {
-            peer,
-            peer_text,
-            lifetime: Some(Lifetime(lifetime)),
-            ..Connection::default()
-        };
+        let connection = Connection { peer, peer_text, ..Connection::default() };
         let backlog = Arc::default();
-        Tracked { stream, connection, _alive: alive, permit: None, eviction: None, backlog }
+        Tracked { stream, connection, permit: None, eviction: None, backlog }
     }
 
     /// Marks the connection as encrypted, with the user in the client's certificate.
@@ -143,23 +104,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Tracked<S> {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn a_connections_lifetime_ends_with_its_stream_and_not_with_a_call() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let (client, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
-        let client = client.unwrap();
-        let (stream, peer) = accepted.unwrap();
-        let tracked = Tracked::from_peer(stream, Some(peer));
+    #[test]
+    fn a_call_has_the_address_of_its_connection() {
+        let tracked = Tracked::from_peer(tokio::io::empty(), "10.0.0.1:5".parse().ok());
         let mut extensions = http::Extensions::new();
-        extensions.insert(tracked.connection.clone());
-        let connection = Connection::from_extensions(&extensions);
-        assert_eq!(connection.peer_address(), client.local_addr().unwrap().to_string());
-        let mut lifetime = connection.lifetime.unwrap().0;
-        drop(extensions);
-        assert!(futures::poll!(Box::pin(lifetime.changed())).is_pending());
-        drop(tracked);
-        lifetime.changed().await.unwrap_err();
-        assert_eq!(Connection::from_extensions(&http::Extensions::new()).peer_address(), "");
+        assert_eq!(Connection::from_extensions(&extensions).peer_address(), "");
+        extensions.insert(tracked.connection);
+        assert_eq!(Connection::from_extensions(&extensions).peer_address(), "10.0.0.1:5");
     }
 }

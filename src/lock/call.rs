@@ -22,9 +22,9 @@ use tokio::time::Instant;
 
 use super::QueueServices;
 use super::leader::{self, QueuedKey, WaitResult};
-use super::request::{IfTaken, Request, SESSION_TTL_SECONDS};
+use super::request::{IfTaken, Request};
 use super::rules::UnlockRule;
-use super::server_leases::{ServerLeases, renew_while};
+use super::server_leases::{SERVER_LEASE_TTL_SECONDS, ServerLeases, keep_alive};
 use super::session::loss::loss_from_release;
 use super::shared_claims::{ClaimRef, GrantedClaim, SharedClaims, StoredClaim};
 use holdfast_base::mutant;
@@ -172,18 +172,10 @@ struct Task {
 impl Task {
     async fn run(mut self, request: Request, mut response: ResponseSender) {
         let (is_etcd, _memory) = (request.kind.is_etcd(), request.memory.clone());
-        let lifetime = request.kind.etcd_call().and_then(|call| call.lifetime.clone());
-        let kept_for = lifetime
-            .filter(|_| request.lease.is_none())
-            .map(|lifetime| (request.caller.clone(), lifetime));
         let entered = self.enter(request, &mut response).await;
         let deferred_response = match entered {
             Some(Ok(granted)) => {
                 let token = granted.create_revision;
-                // Before the answer, so that no Unlock can come first.
-                if let Some((holder, lifetime)) = kept_for {
-                    self.server_leases.keep(&self.node, &holder, &granted, lifetime);
-                }
                 let (ack, ack_receiver) = oneshot::channel();
                 let (claims, claim) = oneshot::channel();
                 let undo = GrantUndo { node: self.node.clone(), session: self.session, claim };
@@ -232,7 +224,8 @@ impl Task {
         };
         let shared_by = (request.name.clone(), lease, request.kind.hold().to_owned());
         let share = self.claims.share(shared_by, || self.node.new_claim());
-        let claimed = JoinWithClaim { claim: share.claim(), join: request.join(lease) };
+        let join = request.join(lease, self.node.replica.cluster_version());
+        let claimed = JoinWithClaim { claim: share.claim(), join };
         self.share = Some(share);
         let Joined { place, lease_ttl_seconds, revision: joined_revision, has_turn } =
             match self.enqueue(&request.caller, claimed).await {
@@ -381,7 +374,7 @@ impl Task {
             return Ok(request.lease);
         }
         let ttl_seconds =
-            request.kind.terms().map_or(SESSION_TTL_SECONDS, |terms| terms.ttl_seconds);
+            request.kind.terms().map_or(SERVER_LEASE_TTL_SECONDS, |terms| terms.ttl_seconds);
         loop {
             let id = self.node.new_lease_id();
             let ttl_seconds = ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
@@ -451,10 +444,8 @@ impl Task {
     /// the first.
     async fn wait(&self, place: &QueuedKey, ttl_seconds: i64) -> Result<i64, EnterFailure> {
         let renewing = async {
-            if let Some(lease) = self.session {
-                renew_while(&self.node, lease, ttl_seconds, || true).await;
-            }
-            std::future::pending().await
+            let Some(lease) = self.session else { return std::future::pending().await };
+            keep_alive(&self.node, lease, ttl_seconds).await
         };
         let waiting = async {
             let revision = self.wait_on_leaders(place).await?;
@@ -462,7 +453,7 @@ impl Task {
         };
         tokio::select! {
             result = waiting => result,
-            never = renewing => never,
+            never = renewing => match never {},
         }
     }
 
@@ -608,6 +599,12 @@ pub async fn unlock(
     let node = &queues.node;
     let command = match queues.unlock_rule {
         UnlockRule::Strict => EndingCall::Unlock { key }.by(client),
+        // A plain delete would leave a lease that the server has created.
+        UnlockRule::Etcd
+            if node.replica.machine().place_info(&key).is_some_and(|it| it.session) =>
+        {
+            EndingCall::Unlock { key }.by(client)
+        }
         UnlockRule::Etcd => {
             let range = KeyRange::One(key);
             let delete = DeleteRange { range, prev_kv: false };

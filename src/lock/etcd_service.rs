@@ -45,17 +45,14 @@ impl Lock for QueueServices {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        let connection = Connection::from_extensions(request.extensions());
-        let client = connection.peer_address();
+        let client = Connection::from_extensions(request.extensions()).peer_address();
         let (metadata, _, request) = request.into_parts();
         check_size(&self.node, &request)?;
         let key = request.key;
         if key.is_empty() {
             return Err(as_unknown(Refusal::EmptyKey));
         }
-        let login = callers::caller(&self.node, &metadata);
-        let caller = self.server_leases.give_up(&key, &connection, login).await;
-        let caller = caller.map_err(as_unknown)?;
+        let caller = callers::caller(&self.node, &metadata).await.map_err(as_unknown)?;
         let released = call::unlock(self, caller.clone(), key.clone(), client).await;
         let released = released.map_err(as_unknown)?;
         if !released && is_name_of_held_lock(&self.node, &caller, &key) {
@@ -97,7 +94,7 @@ pub async fn enter<T: Message>(
     let connection = Connection::from_extensions(request.extensions());
     let client = connection.peer_address();
     let until = deadline::wait_until(request.metadata(), request.extensions());
-    let call = etcd_call(request.metadata(), &connection)?;
+    let call = etcd_call(request.metadata())?;
     let caller = callers::caller(&queues.node, request.metadata()).await.map_err(as_unknown)?;
     let (name, lease, kind) = read(request.into_inner(), call);
     let (lease, memory) = (LeaseId(lease), connection.memory.clone());
@@ -127,8 +124,8 @@ fn enter_error(failure: EnterFailure, expired: Refusal) -> Status {
 }
 
 /// Reads what Lock and Campaign take from outside their messages.
-fn etcd_call(metadata: &MetadataMap, connection: &Connection) -> Result<EtcdCall, Status> {
+fn etcd_call(metadata: &MetadataMap) -> Result<EtcdCall, Status> {
     let owner = metadata.as_ref().get(OWNER).map(|it| String::from_utf8_lossy(it.as_bytes()));
     let owner = checked_text(OWNER, owner.unwrap_or_default().into_owned())?;
-    Ok(EtcdCall { owner, lifetime: connection.lifetime.clone() })
+    Ok(EtcdCall { owner })
 }

@@ -6,12 +6,8 @@ use tokio::time::Instant;
 
 use holdfast_base::types::LeaseId;
 use holdfast_fairness::budget::CallMemory;
-use holdfast_grpc::connection::Lifetime;
 use holdfast_node::Caller;
-use holdfast_state_machine::{Enqueue, Join, JoinKind};
-
-/// The TTL of a lease that the server creates for a call without one. The same as for sessions in etcd.
-pub const SESSION_TTL_SECONDS: i64 = 60;
+use holdfast_state_machine::{ClusterVersion, Enqueue, Join, JoinKind, OWNED_LEASES_SINCE};
 
 /// The request of a client to enter a queue.
 #[derive(Debug)]
@@ -57,8 +53,6 @@ pub enum Kind {
 pub struct EtcdCall {
     /// Empty if the caller names none.
     pub owner: String,
-    /// A lease that the server has created is renewed for this long.
-    pub lifetime: Option<Lifetime>,
 }
 
 /// What all calls of `holdfast.v1` have, and etcd's do not.
@@ -109,18 +103,11 @@ impl Kind {
     pub(super) fn keeps_place(&self) -> bool {
         matches!(self, Kind::Campaign { keep_place: true, .. })
     }
-
-    pub(super) fn etcd_call(&self) -> Option<&EtcdCall> {
-        match self {
-            Kind::EtcdLock(call) | Kind::EtcdCampaign { call, .. } => Some(call),
-            Kind::Acquire { .. } | Kind::Campaign { .. } => None,
-        }
-    }
 }
 
 impl Request {
     /// The command that joins the queue with `lease`, which the server has created if the request names none.
-    pub(super) fn join(&self, lease: LeaseId) -> JoinKind {
+    pub(super) fn join(&self, lease: LeaseId, version: ClusterVersion) -> JoinKind {
         // A campaign gives its value to an existing key, too.
         let (value, rewrite) = match &self.kind {
             Kind::EtcdCampaign { value, .. } | Kind::Campaign { value, .. } => {
@@ -131,13 +118,14 @@ impl Request {
         let enqueue = Enqueue { name: self.name.clone(), lease, value, rewrite };
         let client = self.client.clone();
         match &self.kind {
-            Kind::EtcdLock(call) | Kind::EtcdCampaign { call, .. } if call.owner.is_empty() => {
-                JoinKind::EnqueueFrom { enqueue, client }
-            }
-            // As in etcd, the lease outlives the place, even if the server has created it.
             Kind::EtcdLock(call) | Kind::EtcdCampaign { call, .. } => {
+                // An earlier version would take the caller for one of our own API, and report the delete of its key as a loss.
+                let session = self.lease.is_none() && version.number >= OWNED_LEASES_SINCE;
+                if call.owner.is_empty() && !session {
+                    return JoinKind::EnqueueFrom { enqueue, client };
+                }
                 let owner = call.owner.clone();
-                JoinKind::Join(Join { enqueue, owner, client, session: false, only_if_free: false })
+                JoinKind::Join(Join { enqueue, owner, client, session, only_if_free: false })
             }
             Kind::Acquire { terms, .. } | Kind::Campaign { terms, .. } => JoinKind::Join(Join {
                 enqueue,

@@ -212,7 +212,7 @@ pub struct Proclaim {
     pub lease: LeaseId,
 }
 
-/// [`Enqueue`] by a client of our own API.
+/// [`Enqueue`] with an owner, or with a lease that the server has created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
     pub enqueue: Enqueue,

@@ -69,11 +69,12 @@ pub use lease_keys::LeaseKeys;
 pub use locks::{
     Candidacy, Claim, ENDINGS_SINCE, End, Ender, Ending, EndingCall, Enter, ForcedRelease,
     GiveUpCause, GivenUpHold, HISTORY_SINCE, HeldPlace, JoinKind, JoinWithClaim,
-    LASTING_SESSIONS_SINCE, MAX_SESSION_PLACES, PackedPlace, PastJob, PastPlace, PlaceChange,
-    PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax, ReleaseHold, ReleaseRequest,
-    Releaser, RequestStanding, RequestState, RequestSummary, SESSIONS_SINCE, Session,
-    SessionAction, SessionCommand, SessionRejection, Share, Taker, Want, has_rw_mutex_before,
-    names_lease, names_request, queue_key, queue_name, queue_range, rw_mutex_of,
+    LASTING_SESSIONS_SINCE, MAX_SESSION_PLACES, OWNED_LEASES_SINCE, PackedPlace, PastJob,
+    PastPlace, PlaceChange, PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax,
+    ReleaseHold, ReleaseRequest, Releaser, RequestStanding, RequestState, RequestSummary,
+    SESSIONS_SINCE, Session, SessionAction, SessionCommand, SessionRejection, Share, Taker, Want,
+    has_rw_mutex_before, names_lease, names_request, queue_key, queue_name, queue_range,
+    rw_mutex_of,
 };
 pub use notes::{NOTES_SINCE, Note};
 pub use outcome::*;

@@ -34,6 +34,7 @@
 //! | | | the write `DeleteData`; a session cannot enter beside etcd's `RWMutex` (`locks/rw_mutex.rs`) |
 //! | | | the call `Crash`, which the history records as a crash of the holder (`locks/endings.rs`) |
 //! | | | a chain of commands, which ends at its first failure (`group.rs`) |
+//! | 7 | 0.10.0 | Unlock and Resign end a lease that the server has created; the history explains its expiry (`locks/commands.rs`) |
 //!
 //! `apply` knows every version, because old logs are replayed. All other code knows two: [`ClusterVersion::FLOOR`], and the
 //! newest. `docs/internals/contributing.md` has the rules for a change, and `tests/applied/` fails if one breaks them.

@@ -113,6 +113,7 @@ fn how(place: &PastPlace) -> String {
             "lost: its process crashed"
         }
         End::Expired if place.reason == Ender::CRASHED => "its process crashed while waiting",
+        End::Expired if place.reason == Ender::NO_LEASE => "expired: the caller passed no lease",
         End::Expired => match GiveUpCause::from_name(&place.reason) {
             Some(GiveUpCause::Unconfirmed) => "lost: no renewal was confirmed in time",
             Some(GiveUpCause::Watchdog) => "lost: its watchdog saw no progress",

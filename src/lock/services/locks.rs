@@ -15,7 +15,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::QueueServices;
 use crate::locks::{self, NotGranted, ReleaseResult, is_attached};
-use crate::request::{self, IfTaken, Kind, SESSION_TTL_SECONDS, Terms};
+use crate::request::{self, IfTaken, Kind, Terms};
+use crate::server_leases::SERVER_LEASE_TTL_SECONDS;
 use crate::watch::{LockWatch, Scope};
 use holdfast_base::sync::until_true;
 use holdfast_base::types::text::escaped;
@@ -144,7 +145,7 @@ pub fn checked_token(token: i64) -> Result<i64, Status> {
 
 pub(crate) fn checked_ttl(ttl_seconds: i64) -> Result<i64, Status> {
     match ttl_seconds {
-        0 => Ok(SESSION_TTL_SECONDS),
+        0 => Ok(SERVER_LEASE_TTL_SECONDS),
         1..=MAX_TTL_SECONDS => Ok(ttl_seconds),
         _ => Err(LockRefusal::Ttl { max: MAX_TTL_SECONDS }.into()),
     }

@@ -56,6 +56,8 @@ pub(super) struct EndedHold<'a> {
     client: &'a str,
     token: Option<i64>,
     held_for: Duration,
+    /// Whether the server had created its lease.
+    has_server_lease: bool,
 }
 
 /// An entry that `machine` has just applied.
@@ -94,6 +96,7 @@ impl<'a> AppliedEntry<'a> {
                     client: &holder.names.client,
                     token: replaced.find(|it| it.key() == &key[..]).map(Record::create_revision),
                     held_for: machine.now().since(since),
+                    has_server_lease: holder.owns_lease(),
                 });
             }
         }
@@ -111,12 +114,13 @@ impl<'a> AppliedEntry<'a> {
             client: &place.client,
             token: Some(hold.token),
             held_for: place.ended_at.since(place.granted_at.unwrap_or(place.ended_at)),
+            has_server_lease: false,
         })
     }
 
     /// Why it has removed `holder` from its queue. `None` if that was a release.
     fn loss(&self, holder: &PackedPlace) -> Option<Loss> {
-        self.loss_by_token().or(match self.ender.end_of(holder) {
+        self.loss_by_token().or(match self.ender.end_of(holder, self.machine.version()) {
             End::Expired if self.ender.is_crash => Some(Loss::Crashed),
             End::Expired => Some(Loss::Expired),
             End::Forced => Some(Loss::Forced),
@@ -200,9 +204,13 @@ impl<'a> AppliedEntry<'a> {
             return;
         };
         let (_, length) = self.machine.queue(hold.name, 0);
+        let reason = (loss == Loss::Expired && hold.has_server_lease).then_some(
+            "the caller passed no lease, and the one that it got has expired: pass a lease, and keep it alive",
+        );
         tracing::warn!(
             lock,
             cause = LOSS_NAMES[loss as usize],
+            reason,
             owner,
             client,
             fence,

@@ -22,7 +22,6 @@ mod drift;
 mod error;
 mod etcd_data;
 mod founded;
-mod idle;
 mod incoming;
 mod lifecycle;
 pub mod listeners;

@@ -26,7 +26,6 @@ use tower::Service;
 
 use crate::config::Config;
 use crate::process::coalesce::CoalescedWrites;
-use crate::process::idle::IdleTimer;
 use crate::process::metered::{ConnectionMeter, MeteredRequest, MeteredResponse, head_bytes};
 use holdfast_fairness::budget::{Account, Budget, CallMemory};
 use holdfast_fairness::fair::{self, ACCEPTS_PER_TURN, Purpose, Scheduler};
@@ -121,6 +120,7 @@ impl Transport {
 
     fn new() -> Transport {
         let mut builder = Builder::new(Executor);
+        builder.http1().timer(TokioTimer::new());
         builder
             .http2()
             .timer(TokioTimer::new())
@@ -231,7 +231,7 @@ impl Transport {
 /// Serves one connection until it ends. After `closing` it accepts no more calls. Drops it if the
 /// budget closes its `account`.
 async fn serve_connection<S, T, B>(
-    mut builder: Builder<Executor>,
+    builder: Builder<Executor>,
     stream: Tracked<S>,
     services: T,
     closing: CancellationToken,
@@ -244,7 +244,6 @@ async fn serve_connection<S, T, B>(
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
 {
     let connection = stream.connection.clone();
-    builder.http1().timer(IdleTimer(connection.lifetime.clone()));
     let backlog = account.is_some().then(|| stream.backlog.clone());
     let mut meter = account
         .as_ref()

@@ -17,6 +17,10 @@ use crate::{
 use holdfast_base::mutant;
 use holdfast_mvcc::Record;
 
+/// The first cluster version in which a lease that the server has created for a caller of etcd's services belongs to its place:
+/// Unlock and Resign end it, and the history explains its expiry.
+pub const OWNED_LEASES_SINCE: u32 = 7;
+
 impl Edit<'_> {
     pub fn enqueue(&mut self, enqueue: &Enqueue) -> Result<Enqueued, Rejection> {
         let Enqueue { name, lease, value, rewrite } = enqueue;
@@ -95,7 +99,10 @@ impl Edit<'_> {
         let found = record.is_some();
         if let Some(record) = record {
             self.report_release(&record);
-            self.delete(record);
+            match self.version.number >= OWNED_LEASES_SINCE {
+                true => self.delete_place(record),
+                false => self.delete(record),
+            }
         }
         Reply::Left(found)
     }
@@ -118,9 +125,8 @@ impl Edit<'_> {
         Ok(Reply::Enqueued(queued))
     }
 
-    /// Joins a queue for a caller of etcd's services. As in etcd, the lease outlives the place, even if the
-    /// server created it. Unlike [`Edit::join`] this has no [`Effect::PlaceChanged`], because no call waits
-    /// for a change of the address.
+    /// Joins a queue for a caller of etcd's services. The lease outlives the place. Unlike [`Edit::join`] this has no
+    /// [`Effect::PlaceChanged`], because no call waits for a change of the address.
     pub fn enqueue_from(&mut self, enqueue: &Enqueue, client: &str) -> Result<Enqueued, Rejection> {
         self.joining_client =
             JoiningClient { client: client.to_owned(), ..JoiningClient::default() };

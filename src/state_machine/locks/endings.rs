@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{End, PackedPlace, ReleaseHold, Taker};
 use crate::apply::Edit;
-use crate::{Command, CommandEntry, Principal, Rejection, Reply};
+use crate::{ClusterVersion, Command, CommandEntry, Principal, Rejection, Reply};
 use holdfast_base::types::LeaseId;
 
 /// The first cluster version with [`Ending`], and in which the history follows [`Ender`].
@@ -113,6 +113,8 @@ pub struct Ender<'a> {
 
 impl<'a> Ender<'a> {
     pub const CRASHED: &'static str = "crashed";
+    /// The reason of [`End::Expired`] if the server had created the lease, whose client may not know that it must renew it.
+    pub const NO_LEASE: &'static str = "no_lease";
 
     /// The queue itself, when it removes a waiter that cannot use its turn.
     pub(super) const QUEUE: Ender<'static> =
@@ -154,10 +156,10 @@ impl<'a> Ender<'a> {
     }
 
     /// How the entry has ended `place`, unless that was detached or is recorded as a [`super::ForcedRelease`].
-    pub fn end_of(&self, place: &PackedPlace) -> End {
+    pub fn end_of(&self, place: &PackedPlace, version: ClusterVersion) -> End {
         let is_other = self.is_other_user(place);
         match self.usual {
-            End::Deleted if !is_other && !place.uses_own_api() => End::Released,
+            End::Deleted if !is_other && !place.uses_own_api(version) => End::Released,
             End::Released if is_other || self.is_by_key && place.has_session() => {
                 End::ReleasedByOther
             }

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::{
-    ENDINGS_SINCE, GiveUpCause, GivenUpHold, LockHistory, PackedPlace, PlaceInfo, PlaceRole,
-    ReleaseRequest, queue_name,
+    ENDINGS_SINCE, Ender, GiveUpCause, GivenUpHold, LockHistory, OWNED_LEASES_SINCE, PackedPlace,
+    PlaceInfo, PlaceRole, ReleaseRequest, queue_name,
 };
 use crate::apply::Edit;
 use crate::{Machine, NOTES_SINCE, OWNERS_SINCE};
@@ -45,7 +45,8 @@ pub struct PastPlace {
     pub granted_at: Option<Timestamp>,
     pub ended_at: Timestamp,
     pub end: End,
-    /// The caller that has ended it. With [`End::Expired`], its reason names a crash, or why the holder gave up.
+    /// The caller that has ended it. With [`End::Expired`], its reason names a crash, a call without a lease, or why the
+    /// holder gave up.
     pub taker: Option<Taker>,
     pub release_request: Option<ReleaseRequest>,
 }
@@ -199,8 +200,8 @@ impl Edit<'_> {
             _ if releaser.is_some_and(|it| !it.by_force) => End::ReleasedByOther,
             _ if forced.is_some() => End::Forced,
             _ if is_detached => End::Detached,
-            _ if has_endings => self.ender.end_of(packed),
-            End::Deleted if !packed.uses_own_api() => End::Released,
+            _ if has_endings => self.ender.end_of(packed, *self.version),
+            End::Deleted if !packed.uses_own_api(*self.version) => End::Released,
             end => end,
         };
         let taker = forced.map(|forced| Taker {
@@ -210,6 +211,10 @@ impl Edit<'_> {
             client: releaser.map(|it| it.client.clone()).unwrap_or_default(),
         });
         let taker = taker.or_else(|| self.ender.taker(packed, end).filter(|_| has_endings));
+        let had_no_lease =
+            end == End::Expired && info.session && self.version.number >= OWNED_LEASES_SINCE;
+        let no_lease = || Taker { reason: Ender::NO_LEASE.to_owned(), ..Taker::default() };
+        let taker = taker.or_else(|| had_no_lease.then(no_lease));
         let only_waited = has_endings && self.places.is_partly_granted(packed);
         let place = PastPlace {
             lock: name_hash(name),

@@ -38,6 +38,7 @@ mod sessions;
 mod shares;
 
 pub use claims::{Claim, JoinKind, JoinWithClaim, ReleaseHold};
+pub use commands::OWNED_LEASES_SINCE;
 pub use endings::{ENDINGS_SINCE, Ender, Ending, EndingCall, GiveUpCause, GivenUpHold};
 pub use history::{End, HISTORY_SINCE, PastJob, PastPlace, Taker};
 pub use key::{names_lease, names_request, queue_key, queue_name, queue_range};

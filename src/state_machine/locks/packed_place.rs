@@ -9,7 +9,8 @@ use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 
 use super::cells::Cell;
-use super::{PlaceInfo, Registration, ReleaseRequest, Share};
+use super::{OWNED_LEASES_SINCE, PlaceInfo, Registration, ReleaseRequest, Share};
+use crate::ClusterVersion;
 use crate::table::Row;
 use holdfast_base::types::{LeaseId, Timestamp};
 
@@ -172,7 +173,7 @@ impl PackedPlace {
     }
 
     /// [`PlaceInfo::session`].
-    pub(super) fn owns_lease(&self) -> bool {
+    pub fn owns_lease(&self) -> bool {
         self.has(OWNS_LEASE)
     }
 
@@ -219,7 +220,9 @@ impl PackedPlace {
     }
 
     /// Whether its client is one of our own API. Those of etcd release by deleting the key.
-    pub fn uses_own_api(&self) -> bool {
-        self.has(OWNS_LEASE | HAS_SHARE) || !self.names.owner.is_empty()
+    pub fn uses_own_api(&self, version: ClusterVersion) -> bool {
+        self.has_session()
+            || !self.names.owner.is_empty()
+            || self.owns_lease() && version.number < OWNED_LEASES_SINCE
     }
 }

@@ -144,3 +144,51 @@ fn a_request_that_waits_for_one_name_has_held_none() {
         assert_eq!(granted, [has_worked; 3]);
     }
 }
+
+/// The lock `n`, for a call for which the server has created lease 1.
+fn held_without_a_lease(number: u32) -> Member {
+    let mut member = Member::new();
+    member.ok(Command::RaiseVersion(ClusterVersion { number, ..ClusterVersion::SUPPORTED }));
+    member.ok(Command::LeaseGrantForLock { id: LeaseId(1), ttl_seconds: 60 });
+    let enqueue = Enqueue { name: key("n"), lease: LeaseId(1), value: key(""), rewrite: false };
+    let (owner, client) = (String::new(), ADDRESS.to_owned());
+    member.ok(Command::Join(Join { enqueue, owner, client, session: true, only_if_free: false }));
+    member.restart();
+    member
+}
+
+#[test]
+fn unlock_and_resign_end_a_lease_that_the_server_made_unless_it_has_other_keys() {
+    let resign = EndingCall::Leave { key: key("n/1"), create_revision: 2 };
+    for release in [EndingCall::Unlock { key: key("n/1") }, resign] {
+        for (version, has_data, stays) in [(7, false, false), (7, true, true), (6, false, true)] {
+            let mut member = held_without_a_lease(version);
+            if has_data {
+                member.ok(Command::Put(put_on("data", "v", 1)));
+            }
+            assert_eq!(member.ok(call(release.clone())), Reply::Left(true));
+            assert_eq!(member.machine.leases().contains(LeaseId(1)), stays);
+            assert_eq!(member.pairs(), if has_data { "data=v" } else { "" });
+            assert_eq!(latest(&member, "n").end, End::Released);
+        }
+    }
+}
+
+#[test]
+fn a_caller_without_a_lease_may_release_by_deleting_its_key() {
+    let mut member = held_without_a_lease(OWNED_LEASES_SINCE);
+    member.ok(delete_queue());
+    assert_eq!(latest(&member, "n").end, End::Released);
+}
+
+#[test]
+fn the_history_explains_the_expiry_of_a_lease_that_the_server_made() {
+    for (version, reason) in [(7, Some(Ender::NO_LEASE)), (6, None)] {
+        let mut member = held_without_a_lease(version);
+        let leases = vec![ExpiredLease { id: LeaseId(1), renewed_at_index: 2 }];
+        member.apply_at(60_000, Command::LeaseExpire { term: 1, leases });
+        member.restart();
+        let PastPlace { end, taker, .. } = latest(&member, "n");
+        assert_eq!((end, taker.as_ref().map(|it| &*it.reason)), (End::Expired, reason));
+    }
+}

@@ -168,7 +168,7 @@ async fn a_leases_remaining_time_survives_the_leader() {
 }
 
 /// The short form of a wait of more than a minute, which is the lease's whole life: see
-/// [`a_server_made_lease_lives_as_long_as_it_is_needed`].
+/// [`a_server_made_lease_lasts_for_the_wait_and_a_minute_after_the_grant`].
 #[tokio::test]
 async fn the_time_of_a_server_made_lease_starts_at_the_grant() {
     let (_cluster, mut client) = Cluster::single().await;
@@ -195,11 +195,10 @@ async fn the_time_of_a_server_made_lease_starts_at_the_grant() {
 
 /// Waits for longer than the 60 s that a server-made lease lives.
 ///
-/// etcd 3.5 refuses the waiter when its turn comes, and silently releases an unattended
-/// lock. Holdfast keeps it for as long as the caller's connection is open.
+/// etcd 3.5 refuses the waiter when its turn comes, and silently releases the lock.
 #[tokio::test]
 #[ignore = "slow: waits for more than a minute"]
-async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
+async fn a_server_made_lease_lasts_for_the_wait_and_a_minute_after_the_grant() {
     let cluster = Cluster::start_with(1, &[]).await;
     cluster.extend_deadline(Duration::from_secs(240));
     let mut client = cluster.client(0).await;
@@ -208,25 +207,22 @@ async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
     let asked = Instant::now();
     let waits = tokio::spawn(lock(client.clone(), "m", 0));
     wait_for_queue(&client, "m/", 2).await;
-    // Uses another connection, so that it can be closed.
-    let unattended = lock(cluster.client(0).await, "gone", 0).await.expect("the lock");
-    let attended = cluster.client(0).await;
-    let kept = lock(attended.clone(), "kept", 0).await.expect("the lock");
+    let forgotten = lock(client.clone(), "forgotten", 0).await.expect("the lock");
+    let renewed = lock(client.clone(), "renewed", 0).await.expect("the lock");
+    let pairs = async |key: &[u8]| client.clone().get(key, None).await.expect("a range").take_kvs();
+    tokio::time::sleep_until((asked + Duration::from_secs(55)).into()).await;
+    assert_eq!(pairs(&forgotten).await.len(), 1, "it ended early");
+    let lease = pairs(&renewed).await[0].lease();
+    client.clone().lease_keep_alive(lease).await.expect("a renewal");
     tokio::time::sleep_until((asked + Duration::from_secs(64)).into()).await;
-    let exists =
-        async |key: &[u8]| client.clone().get(key, None).await.expect("a range").count() == 1;
-    // Renewed last when its connection ended, so it has had its 60 s too.
-    assert!(!exists(&unattended).await, "its client has disconnected");
-    assert!(exists(&kept).await, "its connection is open");
-    drop(attended);
+    assert_eq!(pairs(&forgotten).await.len(), 0, "an open connection has kept it");
+    assert_eq!(pairs(&renewed).await.len(), 1);
+    cluster.wait_for_log(0, "the caller passed no lease").await;
+    let history = crate::upgrade::ask(&cluster, &["locks", "history", "forgotten"]).await;
+    assert!(history.stdout.contains("expired: the caller passed no lease"), "{history:?}");
     client.clone().unlock(held).await.expect("unlocked");
     let answer = within(SOON, "the waiter's turn", waits).await.expect("no panic");
-    let key = answer.expect("granted");
-    assert!(exists(&key).await, "it holds what it was given");
-    eventually(Duration::from_secs(70), "the lock of a closed connection ends", || async {
-        (!exists(&kept).await).then_some(())
-    })
-    .await;
+    assert_eq!(pairs(&answer.expect("granted")).await.len(), 1, "it holds what it was given");
 }
 
 #[tokio::test]

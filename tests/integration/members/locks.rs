@@ -280,7 +280,6 @@ async fn callers_of_etcds_services_are_listed_with_address_and_times() {
     lock.unlock(UnlockRequest { key: held.into_inner().key }).await.unwrap();
     within("its turn", waits).await.unwrap().unwrap();
     assert!(known(&get(&mut locks, "jobs").await.holder.unwrap()));
-    assert_eq!(node.inspect().leases().len(), 2, "Unlock revokes no lease");
 }
 
 #[tokio::test]

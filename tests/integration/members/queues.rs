@@ -16,7 +16,9 @@ use holdfast_messages::pb::etcdserverpb::{
 use holdfast_messages::pb::holdfastpb::AcquireRequest;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
-use holdfast_messages::pb::v3electionpb::{CampaignRequest, LeaderKey, ProclaimRequest};
+use holdfast_messages::pb::v3electionpb::{
+    CampaignRequest, LeaderKey, ProclaimRequest, ResignRequest,
+};
 use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
 use holdfast_messages::pb::v3lockpb::{LockRequest, UnlockRequest};
 use holdfast_state_machine::{Command, Enqueue, Reply};
@@ -158,49 +160,30 @@ async fn unlock_deletes_any_key_only_if_configured_like_etcd() {
 
 #[tokio::test]
 #[ignore = "real clock"]
-async fn a_lease_made_for_a_connection_is_renewed_until_the_connection_closes() {
-    let cluster = cluster(1, &[]).await;
-    let (holder, observer) = (cluster[0].connect().await, cluster[0].connect().await);
-    let lock = LockRequest { name: "m".into(), lease: 0 };
-    let held = LockClient::new(holder.clone()).lock(lock).await.unwrap();
-    let id = number(&held, "holdfast-lease-id");
-    let node = cluster[0].node();
-    assert_eq!(node.background().len(), 1, "the task that renews the lease");
-    drop(holder);
-    within("the end of the renewals", async {
-        while !node.background().is_empty() {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
-    // The lease is not revoked, because the holder may still be working.
-    let left = LeaseTimeToLiveRequest { id, keys: false };
-    let left = LeaseClient::new(observer).lease_time_to_live(left).await.unwrap().into_inner();
-    assert!(left.ttl > 50, "{left:?}");
-}
-
-/// Without a quorum the Unlock fails. Its caller is done with the lock, which must then expire.
-#[tokio::test]
-#[ignore = "real clock"]
-async fn an_unlock_that_fails_ends_the_renewals_too() {
-    let mut members = cluster(3, &[]).await;
-    let mut locks = LockClient::new(members[0].connect().await);
-    let held = locks.lock(LockRequest { name: "m".into(), lease: 0 }).await.unwrap().into_inner();
-    for member in members.split_off(1) {
-        within("a member stops", member.terminate()).await;
+async fn a_lease_that_the_server_made_is_left_to_its_caller_and_ends_with_the_release() {
+    for flags in [&[][..], &["--holdfast-unlock=etcd"]] {
+        let cluster = cluster(1, flags).await;
+        latest(&cluster[0]).await;
+        let (node, channel) = (cluster[0].node(), cluster[0].connect().await);
+        let (mut locks, mut elections) =
+            (LockClient::new(channel.clone()), ElectionClient::new(channel));
+        let held = locks.lock(LockRequest { name: "m".into(), lease: 0 }).await.unwrap();
+        let campaign = CampaignRequest { name: "e".into(), lease: 0, value: "v".into() };
+        let elected = elections.campaign(campaign).await.unwrap();
+        let leases = [number(&held, "holdfast-lease-id"), number(&elected, "holdfast-lease-id")];
+        within("no task renews them, although the connection is open", async {
+            while !node.background().is_empty() {
+                tokio::task::yield_now().await;
+            }
+        })
+        .await;
+        let ttls = || leases.map(|id| node.granted_ttl_seconds(LeaseId(id)));
+        assert_eq!(ttls(), [Some(60); 2]);
+        locks.unlock(UnlockRequest { key: held.into_inner().key }).await.unwrap();
+        assert_eq!(ttls(), [None, Some(60)]);
+        elections.resign(ResignRequest { leader: elected.into_inner().leader }).await.unwrap();
+        assert_eq!(ttls(), [None; 2]);
     }
-    let node = members[0].node();
-    assert_eq!(node.background().len(), 1, "the task that renews the lease");
-    let mut unlock = tonic::Request::new(UnlockRequest { key: held.key.clone() });
-    unlock.set_timeout(Duration::from_millis(500));
-    locks.unlock(unlock).await.unwrap_err();
-    within("the end of the renewals", async {
-        while !node.background().is_empty() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
-    assert!(node.replica.view().get(&held.key).is_some());
 }
 
 #[tokio::test]

@@ -22,13 +22,14 @@ const ENDS = {
 };
 
 /**
- * The losses that a holder or `holdfast reap` has reported. They are the reason of the end EXPIRED.
+ * The reasons of the end EXPIRED.
  * @type {Record<string, string | undefined>}
  */
-const REPORTED = {
+const EXPIRY_REASONS = {
   unconfirmed: "Renewal unconfirmed",
   watchdog: "Stopped by watchdog",
   crashed: "Crashed",
+  no_lease: "Expired: no lease passed",
 };
 
 /**
@@ -37,8 +38,8 @@ const REPORTED = {
  */
 export function ending(place) {
   const [text, tone] = ENDS[place.end] ?? ["Ended", "neutral"];
-  const reported = place.end === "EXPIRED" ? REPORTED[place.ender.reason] : undefined;
-  if (wasLost(place)) return { text: reported ?? text, tone: "bad" };
+  const reason = place.end === "EXPIRED" ? EXPIRY_REASONS[place.ender.reason] : undefined;
+  if (wasLost(place)) return { text: reason ?? text, tone: "bad" };
   if (place.exitCode) return { text: `Exit code ${place.exitCode}`, tone: "bad" };
   const gaveUp = !place.wasGranted && ["RELEASED", "REVOKED"].includes(place.end);
   return { text: gaveUp ? "Gave up" : text, tone };
