@@ -550,9 +550,14 @@ impl Task {
         if mutant::is("stopping-member-leaves") {
             is_stopping = false;
         }
-        let left = self.share.take().map(ClaimRef::end).unwrap_or_default();
+        let mut left = self.share.take().map(ClaimRef::end).unwrap_or_default();
         match self.session {
-            Some(id) => propose_undo(&self.node, Command::LeaseRevoke { id }).await,
+            Some(id) => {
+                propose_undo(&self.node, Command::LeaseRevoke { id }).await;
+                // A key that was put without the lease has survived that.
+                left.retain(|claim| self.node.replica.view().get(&claim.key).is_some());
+                withdraw(&self.node, left).await;
+            }
             None if self.node.replica.is_out_of_service() => {}
             None if !is_stopping => withdraw(&self.node, left).await,
             None if is_etcd && !left.is_empty() => {

@@ -405,12 +405,13 @@ impl<'m> Edit<'m> {
             self.writer.batch().remove(schema::lease_key(id));
             self.effects.push(Effect::LeaseEnded { id });
             self.end_session(id);
-            self.end_detached_places(id);
+            keys.extend(self.end_detached_places(id));
             keys.extend(lease.keys);
             ended += 1;
         }
-        // A key has one lease, so there are no duplicates.
         keys.sort_unstable();
+        // A detached key may end both with its session and with its present lease.
+        keys.dedup();
         self.writer.reserve(keys.len());
         for key in &keys {
             let record = self.writer.get(key).expect("an attached key exists");

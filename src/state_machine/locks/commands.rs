@@ -1,7 +1,7 @@
 //! The commands of locks and elections, other than those of sessions.
 //!
 //! If an application has overwritten the key of a place without its lease, the key is *detached*: it does not hold
-//! the lock, but still blocks the queue. From cluster version 1 on, it blocks the queue only until the lease ends.
+//! the lock, but still blocks the queue. `registration.rs` says for how long.
 
 use bytes::Bytes;
 

@@ -176,9 +176,11 @@ impl Machine {
         })
     }
 
-    /// Whether a key of the queue is attached to its lease. Otherwise the queue may consist of keys of an
-    /// application that only look like places.
+    /// In cluster version 0, a queue without an attached key may consist of keys of an application that only look like places.
     pub fn is_lock(&self, name: &[u8]) -> bool {
+        if self.places.has_registrations {
+            return self.queues.length(name) > 0;
+        }
         let mut keys = self.queues.places(name).take(KEYS_CHECKED);
         keys.any(|(_, key)| self.keys.get(key).is_some_and(|it| self.places.is_attached(&it)))
     }

@@ -7,8 +7,9 @@
 //!
 //! ```text
 //! put NAME/7 with lease 7     a place
-//! put NAME/7 without a lease  stays a place, but holds nothing: its client may still believe that it does
-//! the end of lease 7          the key stays, as data; the next place is first
+//! put NAME/7 with lease 8     stays a place, but holds nothing: its client may still believe that it does
+//! the end of lease 7          it still blocks the queue, as in etcd. Before cluster version 7, the key became data
+//! the end of lease 8          the key is deleted, and the next place is first
 //! ```
 //!
 //! Ordinary keys under a lock's prefix are therefore not places. An existing key never becomes a place,
@@ -34,6 +35,9 @@ use holdfast_mvcc::Record;
 
 /// The first cluster version in which places are registered.
 const SINCE: u32 = 1;
+/// The first cluster version in which no key outlives its place. A guard that compares the key's create revision could
+/// otherwise pass beside the next holder.
+const KEY_ENDS_WITH_PLACE_SINCE: u32 = 7;
 
 /// The record that marks a key as a place. Stored as a part of its [`PlaceInfo`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -204,15 +208,23 @@ impl Edit<'_> {
         share
     }
 
-    /// Ends the places for `lease` whose keys are no longer attached to it. The keys stay.
-    pub fn end_detached_places(&mut self, lease: LeaseId) {
-        if mutant::is("detached-holder-stays") {
-            return;
+    /// Settles the places for the ended `lease` whose keys are no longer attached to it. Returns the keys to delete: those of
+    /// its session, whose client has been notified of the loss. Any other place lasts as long as its key.
+    pub fn end_detached_places(&mut self, lease: LeaseId) -> BTreeSet<Bytes> {
+        let mut keys = self.places.detached.remove(&lease).unwrap_or_default();
+        let mut ends_with_key = self.version.number >= KEY_ENDS_WITH_PLACE_SINCE;
+        if mutant::is("detached-holder-leaves") {
+            ends_with_key = false;
         }
-        for key in self.places.detached.remove(&lease).unwrap_or_default() {
+        if ends_with_key {
+            keys.retain(|key| self.places.share(key).is_some());
+            return keys;
+        }
+        for key in keys {
             let record = self.writer.get(&key).expect("a place has a key");
             self.remove_from_queue(&record);
         }
+        BTreeSet::new()
     }
 
     /// Reports the release of a place of our own services. The effect is part of the digest, so its condition cannot change.

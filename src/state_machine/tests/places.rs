@@ -92,9 +92,57 @@ fn data_below_a_lock_is_not_a_place() {
 }
 
 #[test]
-fn a_holder_without_its_lease_blocks_a_lock_while_that_lease_lives() {
-    for restarts in [false, true] {
+fn a_key_on_another_lease_keeps_others_out_as_long_as_it_exists() {
+    let unlock = Command::Unlock { key: key("n/1") };
+    let expiry = Command::LeaseRevoke { id: LeaseId(3) };
+    for (lease, end) in [(3, unlock.clone()), (3, expiry), (0, unlock)] {
         let mut member = latest();
+        for id in [1, 2, 3] {
+            member.ok(grant(id, 60));
+        }
+        assert!(lock(&mut member, "n", 1));
+        member.ok(Command::Put(put_on("n/1", "", lease)));
+        member.ok(Command::LeaseRevoke { id: LeaseId(1) });
+        assert_eq!(member.machine.queue_names(b"", None, 9, 9).0, ["n"], "an operator finds it");
+        assert!(!lock(&mut member, "n", 2));
+        member.restart();
+        let mut restored = Member::new();
+        restored.install_backup_of(&member);
+        assert_eq!([queue(&member, "n"), queue(&restored, "n")], ["n/1* n/2"; 2]);
+        // Another lease with the first id changes nothing.
+        member.ok(grant(1, 60));
+        member.ok(Command::LeaseRevoke { id: LeaseId(1) });
+        assert_eq!(heads(&member.apply(end)), [(key("n/2"), true)]);
+        assert_eq!(member.pairs(), "n/2=");
+    }
+}
+
+#[test]
+fn the_key_of_a_session_ends_with_it_even_on_another_lease() {
+    use super::sessions::{WRITE, enter, open};
+    for ended in [&[1][..], &[1, 3], &[3, 1]] {
+        let mut member = latest();
+        for command in [open(1), grant(2, 600), grant(3, 1), enter(1, 1, &[("n", WRITE)])] {
+            member.ok(command);
+        }
+        member.ok(Command::Put(put_on("n/1.1", "", 3)));
+        assert!(!lock(&mut member, "n", 2));
+        member.restart();
+        let leases = Vec::from_iter(ended.iter().map(|id| ExpiredLease {
+            id: LeaseId(*id),
+            renewed_at_index: member.machine.leases().get(LeaseId(*id)).unwrap().renewed_at_index,
+        }));
+        let expired = member.apply_at(500_000, Command::LeaseExpire { term: 1, leases });
+        assert_eq!(heads(&expired), [(key("n/2"), true)]);
+        assert_eq!(member.pairs(), "n/2=");
+    }
+}
+
+#[test]
+fn before_version_7_a_key_on_another_lease_becomes_data_when_its_own_lease_ends() {
+    for restarts in [false, true] {
+        let mut member = Member::new();
+        member.ok(Command::RaiseVersion(ClusterVersion { number: 6, ..ClusterVersion::SUPPORTED }));
         for id in [1, 2, 3] {
             member.ok(grant(id, 60));
         }
@@ -299,7 +347,7 @@ fn random_entries_never_leave_a_place_before_others_when_its_lease_has_ended() {
                     let registration = place.info.as_ref().unwrap().registration.as_ref().unwrap();
                     assert!(names_lease(place.record.key(), registration.lease));
                     let lives = member.machine.leases().contains(registration.lease);
-                    assert!(lives, "seed {seed}, step {step}: {place:?}");
+                    assert!(lives || !place.attached, "seed {seed}, step {step}: {place:?}");
                     assert_eq!(place.attached, place.record.lease() == registration.lease);
                 }
             }
