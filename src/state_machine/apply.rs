@@ -10,7 +10,7 @@ use super::auth::Auth;
 use super::lease::{self, LeaseTerms, OWNERS_SINCE};
 use super::locks::{
     Ender, JoiningClient, LASTING_SESSIONS_SINCE, Name, Place, Places, Queues, Sessions,
-    names_request,
+    names_request, queue_name,
 };
 use super::notes::Notes;
 use super::reserve::Reserve;
@@ -450,6 +450,7 @@ impl<'m> Edit<'m> {
             self.join_queue(&record, shared_key);
         } else if attached_to != lease && self.places.is_place(key) {
             self.places.lease_changed(key, lease);
+            self.note_ttl(queue_name(key).unwrap_or_default(), lease);
             // The client may have lost the lock that it holds by this key.
             self.effects.push(Effect::PlaceChanged { key: Bytes::copy_from_slice(key) });
             self.report_request(key);

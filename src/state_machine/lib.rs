@@ -69,7 +69,7 @@ pub use lease_keys::LeaseKeys;
 pub use locks::{
     Candidacy, Claim, ENDINGS_SINCE, End, Ender, Ending, EndingCall, Enter, ForcedRelease,
     GiveUpCause, GivenUpHold, HISTORY_SINCE, HeldPlace, JoinKind, JoinWithClaim,
-    LASTING_SESSIONS_SINCE, MAX_SESSION_PLACES, OWNED_LEASES_SINCE, PackedPlace, PastJob,
+    LASTING_SESSIONS_SINCE, LockTtl, MAX_SESSION_PLACES, OWNED_LEASES_SINCE, PackedPlace, PastJob,
     PastPlace, PlaceChange, PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax,
     ReleaseHold, ReleaseRequest, Releaser, RequestStanding, RequestState, RequestSummary,
     SESSIONS_SINCE, Session, SessionAction, SessionCommand, SessionRejection, Share, Taker, Want,

@@ -16,6 +16,7 @@
 //! 'q' key               the claims on a queue key, unless only the creating call has one
 //! 'r' revision (12)     one record of the key history
 //! 's' lease id (8)      a session
+//! 't'                   the longest TTL of a lock in each recent week
 //! 'u' name              a user
 //! 'v' name              what a user has taken from the reserve for locks
 //! 'x' member id (8)     a removed member, whose id is never used again
@@ -45,6 +46,7 @@ pub const CLAIMS_PREFIX: u8 = b'q';
 /// The engine packs these pairs into blocks, because new ones are only added at the end.
 pub const RECORD_PREFIX: u8 = holdfast_sled_store::RECORD_PREFIX;
 pub const SESSION_PREFIX: u8 = b's';
+pub(super) const LONGEST_TTLS_KEY: [u8; 1] = *b"t";
 pub const USER_PREFIX: u8 = b'u';
 pub(super) const RESERVE_PREFIX: u8 = b'v';
 pub const RETIRED_PREFIX: u8 = b'x';
@@ -73,7 +75,7 @@ pub fn subject(key: &[u8]) -> Option<Subject> {
         RAFT_PREFIX => Some(Subject::Raft),
         ALARM_PREFIX | PAST_PREFIX | MEMBER_PREFIX | RESERVE_PREFIX | RETIRED_PREFIX
         | SESSION_PREFIX => Some(Subject::Members),
-        _ if key == NOTES_KEY => Some(Subject::Members),
+        _ if key == NOTES_KEY || key == LONGEST_TTLS_KEY => Some(Subject::Members),
         LEASE_PREFIX => Some(Subject::Leases),
         CLAIMS_PREFIX | PLACE_PREFIX | CELL_PREFIX => Some(Subject::Place),
         AUTH_PREFIX if key == AUTH_KEY => Some(Subject::Auth),

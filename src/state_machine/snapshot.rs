@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use super::schema::Subject;
 use super::state::Meta;
 use super::tables::{CHUNK_BYTES, Pairs, Tables};
-use super::{Fault, codec, incarnation, schema};
+use super::{Fault, LockTtl, codec, incarnation, schema};
 use holdfast_base::types::Revision;
 use holdfast_mvcc::{History, HistoryPin, Record, stored};
 
@@ -55,9 +55,9 @@ impl Image {
         }
     }
 
-    /// Converts the image for a backup. It keeps the places of sessions, but not the sessions, the history of locks, the notes
-    /// and the reserve. It names no version above the floor, so that the previous release restores it: a later one has no other
-    /// stored forms. A restored cluster raises the version again.
+    /// Converts the image for a backup. It keeps the places of sessions, but not the sessions, the history of locks, their TTLs,
+    /// the notes and the reserve. It names no version above the floor, so that the previous release restores it: the rest has no
+    /// later forms. A restored cluster raises the version again.
     ///
     /// A second call changes nothing. Call it before cloning, or the tables are sorted twice.
     pub fn convert_for_backup(&mut self) {
@@ -70,6 +70,11 @@ impl Image {
     /// Zero without any session, and so after [`Image::convert_for_backup`]. It visits all sessions.
     pub fn longest_session_ttl_seconds(&self) -> u64 {
         self.tables.longest_session_ttl_seconds().unsigned_abs()
+    }
+
+    /// See [`super::Machine::longest_recent_ttl`]. The pairs of a backup lack it, but this works after the conversion too.
+    pub fn longest_recent_ttl(&self) -> Option<&LockTtl> {
+        self.tables.longest_recent_ttl.as_ref()
     }
 
     /// The revision of the state.

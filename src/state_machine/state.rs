@@ -161,6 +161,9 @@ impl Machine {
         if let Some(notes) = engine.get(&schema::NOTES_KEY)? {
             machine.notes = codec::decode_value("the notes", &notes)?;
         }
+        if let Some(ttls) = engine.get(&schema::LONGEST_TTLS_KEY)? {
+            machine.places.longest_ttls = codec::decode_value("the longest TTLs", &ttls)?;
+        }
         let mut tables = Auth::default();
         if let Some(auth_meta) = engine.get(&schema::AUTH_KEY)? {
             tables.load_meta(&auth_meta)?;
@@ -416,7 +419,8 @@ impl Machine {
             hasher.number(*number);
             hasher.bytes(&codec::encode_forced(forced));
         }
-        for (key, rows) in self.places.history.pairs(Layout::Portable).chain(self.notes.pair()) {
+        let notes = self.notes.pair().into_iter().chain(self.places.longest_ttls.pair());
+        for (key, rows) in self.places.history.pairs(Layout::Portable).chain(notes) {
             hasher.bytes(&key);
             hasher.bytes(&rows);
         }

@@ -11,7 +11,7 @@ use super::lease::LeaseTerms;
 use super::locks::{PackedPlace, SessionRow};
 use super::state::Meta;
 use super::table::{Row, Table};
-use super::{Claim, ClusterVersion, Image, Machine, Pair, codec, schema};
+use super::{Claim, ClusterVersion, Image, LockTtl, Machine, Pair, codec, schema};
 use holdfast_base::mutant;
 use holdfast_base::types::LeaseId;
 
@@ -23,6 +23,7 @@ pub(super) const CHUNK_BYTES: usize = 256 * 1024;
 #[derive(Clone)]
 pub(super) struct Tables {
     pub meta: Meta,
+    pub longest_recent_ttl: Option<LockTtl>,
     leases: Table<LeaseId, LeaseTerms>,
     sessions: Table<LeaseId, SessionRow>,
     about_members: Arc<[Pair]>,
@@ -70,6 +71,7 @@ impl Machine {
         }
         Tables {
             meta: self.meta(),
+            longest_recent_ttl: self.longest_recent_ttl(),
             leases: self.leases.terms().clone(),
             sessions: self.sessions.by_lease.clone(),
             about_members: members.chain(retired).chain(alarms).chain(self.notes.pair()).collect(),
@@ -77,6 +79,7 @@ impl Machine {
             claims: self.places.claims.clone(),
             rest: forced
                 .chain(self.places.history.pairs(layout))
+                .chain(self.places.longest_ttls.pair())
                 .chain(self.reserve.pairs())
                 .chain(auth)
                 .collect(),
@@ -123,6 +126,7 @@ impl Tables {
     pub fn for_backup(&self) -> Tables {
         let is_saved = |(key, _): &&Pair| {
             *key != schema::NOTES_KEY
+                && *key != schema::LONGEST_TTLS_KEY
                 && !matches!(key.first(), Some(&(schema::PAST_PREFIX | schema::RESERVE_PREFIX)))
         };
         let saved = |pairs: &[Pair]| pairs.iter().filter(is_saved).cloned().collect();

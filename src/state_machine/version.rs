@@ -36,6 +36,7 @@
 //! | | | a chain of commands, which ends at its first failure (`group.rs`) |
 //! | 7 | 0.10.0 | Unlock and Resign end a lease that the server has created; the history explains its expiry (`locks/commands.rs`) |
 //! | | | a key that has left its lease blocks its lock until it is deleted (`locks/registration.rs`) |
+//! | | | the longest TTL of recent locks (`locks/longest_ttl.rs`) |
 //!
 //! `apply` knows every version, because old logs are replayed. All other code knows two: [`ClusterVersion::FLOOR`], and the
 //! newest. `docs/internals/contributing.md` has the rules for a change, and `tests/applied/` fails if one breaks them.

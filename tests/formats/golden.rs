@@ -301,6 +301,11 @@ fn a_session_and_its_place() {
 }
 
 #[test]
+fn the_longest_ttl_of_a_week() {
+    compare("stored_ttls.txt", &[("t-value".to_owned(), stored_history(7, b"t"))].into());
+}
+
+#[test]
 fn the_tombstone_of_a_place() {
     let key = holdfast_mvcc::stored::record_key(holdfast_base::types::Revision::first_of(3));
     let values =

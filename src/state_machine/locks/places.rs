@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cells::{Cell, ChangedCells, FreeCells};
 use super::history_rows::LockHistory;
+use super::longest_ttl::LongestTtls;
 use super::packed_place::{NamePool, PackedPlace};
 use super::shares::Shares;
 use super::{Claim, DetachedKeys, GivenUpHold, PastPlace, PlaceRow, Registration, Share, Standing};
@@ -111,6 +112,7 @@ pub struct Places {
     /// Forced releases with their sequence numbers, oldest first.
     pub forced: VecDeque<(u64, ForcedRelease)>,
     pub history: LockHistory,
+    pub longest_ttls: LongestTtls,
 }
 
 impl Places {

@@ -28,7 +28,7 @@ use super::key::{is_attached_v0, names_lease, names_request, parse_v0, queue_nam
 use super::shares::Shares;
 use super::{LASTING_SESSIONS_SINCE, PackedPlace, Place, PlaceInfo, Places, Share};
 use crate::apply::Edit;
-use crate::{ClusterVersion, Effect, Machine};
+use crate::{ClusterVersion, Effect, Machine, Restoration};
 use holdfast_base::mutant;
 use holdfast_base::types::LeaseId;
 use holdfast_mvcc::Record;
@@ -155,6 +155,9 @@ impl Edit<'_> {
         let registration =
             Registration { lease: record.lease(), user, is_retroactive: false, shares_token };
         let JoiningClient { owner, client, session } = std::mem::take(&mut self.joining_client);
+        if owner != Restoration::GUARD_OWNER {
+            self.note_ttl(name, record.lease());
+        }
         // A transaction may create several places, all for the same client.
         let client = self.writer_client.map_or(client, str::to_owned);
         let info = PlaceInfo {

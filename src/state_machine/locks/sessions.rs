@@ -411,6 +411,9 @@ impl Edit<'_> {
             registration: Some(registration),
             share: Some(share),
         };
+        if info.owner != crate::Restoration::GUARD_OWNER {
+            self.note_ttl(name, lease);
+        }
         let row = self.places.insert(key.clone(), info, self.writer.batch());
         self.places.shares.add(create_revision, row);
         if is_alone {
