@@ -518,3 +518,23 @@ impl RaftSnapshotBuilder<Raft> for Builder {
         Ok(SnapshotOf { meta: self.meta.clone(), snapshot: SnapshotData::Durable })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::PeerNode;
+
+    /// Releases up to 0.8.0 accepted such a URL.
+    #[test]
+    fn a_stored_membership_with_a_very_long_url_is_read() {
+        let node = PeerNode { name: String::new(), peer_urls: vec!["a".repeat(1_100_000)] };
+        let members = openraft::Membership::new(
+            vec![[1].into()],
+            std::collections::BTreeMap::from([(1, node)]),
+        );
+        let state =
+            RaftState { applied: None, membership: Membership::new(None, members.unwrap()) };
+        let read = decode_state(&encode_state(&state).unwrap()).unwrap();
+        assert!(read.membership == state.membership);
+    }
+}
