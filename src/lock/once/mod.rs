@@ -309,8 +309,8 @@ impl Turn<'_> {
         self.node.clock().wall_ms().cast_signed()
     }
 
-    /// Replaces `stored` by `record`, and then does `release`. With a retention, `record` gets a new lease, and that of the
-    /// start ends. Returns false if the key has changed, a lease has ended, or `condition` fails.
+    /// Replaces `stored` by `record`, and then does `release`. With a retention, `record` gets a new lease. That of `stored`
+    /// ends. Returns false if the key has changed, a lease has ended, or `condition` fails.
     async fn write(
         &self,
         record: &Record,
@@ -326,7 +326,7 @@ impl Turn<'_> {
         if mutant::is("late-result-unfenced") {
             is_fenced = false;
         }
-        let emptied = stored.start_of(self.token).and(stored.lease);
+        let emptied = stored.lease.filter(|id| self.is_lease_of_record_alone(*id));
         let commands = [
             grant.map(|(id, ttl_seconds)| Command::LeaseGrant { id, ttl_seconds }),
             Some(self.transaction(stored, condition, vec![put], is_fenced)),
@@ -345,6 +345,12 @@ impl Turn<'_> {
             tracing::debug!(%failure, "the empty lease of a record stays until it expires");
         }
         written
+    }
+
+    /// A record that was written by hand may share its lease.
+    fn is_lease_of_record_alone(&self, id: LeaseId) -> bool {
+        let machine = self.node.replica.machine();
+        machine.session(id).is_none() && machine.leases().keys(id).eq([&self.key()])
     }
 
     /// The TTL of the lease for a record in `state`. `None` without a retention.

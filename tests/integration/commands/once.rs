@@ -149,3 +149,19 @@ async fn the_log_filter_of_a_failed_attempt_finishes_before_the_next() {
     let job = "echo begins; [ $HOLDFAST_ONCE_ATTEMPT = 2 ] || { (sleep 0.2; echo logged) & }";
     assert_eq!(with_retry(&format!("retry '{job}'")).await, "begins logged begins");
 }
+
+#[tokio::test]
+async fn failed_attempts_leave_only_the_lease_of_their_record() {
+    let (_cluster, at) = member().await;
+    let call = ["lock", "job", "--once=1", "--attempts=5", "--retention=720h", "--", "false"];
+    for _ in 0..4 {
+        assert_eq!(code(&run(&at, &call).await), Some(1));
+    }
+    let json = async |arguments: &[&str]| -> Value {
+        serde_json::from_slice(&run(&at, arguments).await.stdout).expect("it is JSON")
+    };
+    let record = &json(&["get", "job.once/1", "-w", "json"]).await["kvs"][0];
+    let leases = &json(&["lease", "list", "-w", "json"]).await["leases"];
+    assert_eq!(record["version"], 8, "each attempt has written a start and a result");
+    assert_eq!(*leases, serde_json::json!([{"id": record["lease"]}]));
+}
