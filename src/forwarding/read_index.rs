@@ -79,9 +79,7 @@ impl Reader {
         if self.replica.is_out_of_service() {
             return Err(Failure::NoLeader);
         }
-        let (sender, receiver) = oneshot::channel();
-        locked(&self.waiting).push(sender);
-        self.arrived.notify_one();
+        let receiver = self.join_next_round();
         match self
             .replica
             .with_timeout(async { receiver.await.map_err(|_| Failure::Stopping)? })
@@ -93,6 +91,24 @@ impl Reader {
             }
             other => other,
         }
+    }
+
+    /// Returns once a leader has responded to this member, while that is in service. It has no timeout.
+    ///
+    /// Calls wait for this after a failed attempt to reach the leader. They then share one series of retries.
+    pub async fn until_leader_responds(&self) {
+        let mut out_of_service = self.replica.out_of_service.subscribe();
+        // A round fails its reads only while this member is out of service.
+        while let Ok(Err(_)) = self.join_next_round().await {
+            _ = out_of_service.wait_for(|is_out| !is_out).await;
+        }
+    }
+
+    fn join_next_round(&self) -> oneshot::Receiver<Result<ReadPoint, Failure>> {
+        let (sender, receiver) = oneshot::channel();
+        locked(&self.waiting).push(sender);
+        self.arrived.notify_one();
+        receiver
     }
 
     /// Answers the waiting reads, round by round. Runs as long as the member.

@@ -39,7 +39,7 @@ use holdfast_state_machine::{
     SessionRejection, WriteFrom, has_rw_mutex_before, queue_name,
 };
 
-/// The pause between two attempts to reach a leader, unless leadership changes earlier.
+/// The shortest pause between two attempts to reach a leader, unless leadership changes earlier.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A grant is fresh for `ttl / FRESH_DIVISOR`. An older grant is confirmed again before it is sent.
 const FRESH_DIVISOR: u32 = 3;
@@ -516,9 +516,15 @@ impl Task {
                 WaitResult::Gone => return Err(EnterFailure::Expired),
                 WaitResult::NotLeader => {}
             }
+            let is_reachable = async {
+                // A leader may respond and still refuse the wait.
+                tokio::time::sleep(RETRY_DELAY).await;
+                self.node.reader.until_leader_responds().await;
+            };
             tokio::select! {
                 _ = roles.changed() => {}
-                () = tokio::time::sleep(RETRY_DELAY) => {}
+                () = is_reachable => {}
+                () = until_true(&mut stopping) => {}
             }
         }
     }

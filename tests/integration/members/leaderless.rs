@@ -1,4 +1,6 @@
-//! Long calls of our own API at a member that is out of the cluster.
+//! Long calls at a member that is out of the cluster.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tonic::{Code, Status};
 
@@ -10,6 +12,9 @@ use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::{
     AcquireRequest, CampaignRequest, ObserveRequest, WatchRequest,
 };
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use holdfast_messages::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_raft::dial::DialFuture;
 
 fn assert_no_leader(status: Status) {
     assert_eq!((status.code(), status.message()), (Code::Unavailable, "holdfast: no leader"));
@@ -65,4 +70,59 @@ async fn calls_that_wait_or_watch_end() {
     assert_no_leader(end_of(&mut watch).await);
     assert_no_leader(end_of(&mut observer).await);
     assert_no_leader(within("a new call ends", locks.acquire(acquire)).await.unwrap_err());
+}
+
+/// Counts a member's attempts to connect, and refuses them during an outage.
+#[derive(Default)]
+struct Network {
+    is_down: std::sync::atomic::AtomicBool,
+    refused: AtomicUsize,
+}
+
+impl Dial for Network {
+    fn dial(&self, url: &::http::Uri) -> DialFuture {
+        if !self.is_down.load(Ordering::Relaxed) {
+            return Dialer(None).dial(url);
+        }
+        self.refused.fetch_add(1, Ordering::Relaxed);
+        Box::pin(async { Err(std::io::ErrorKind::ConnectionRefused.into()) })
+    }
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn etcds_waiters_share_their_retries_and_continue_when_the_same_leader_is_back() {
+    const WAITERS: usize = 300;
+    let (network, mut proxies) = (Arc::new(Network::default()), Vec::new());
+    // No election ends this outage.
+    let cluster = cluster_of(2, &["--election-timeout=5000"], async |setup| {
+        let proxy = Proxy::start(setup.peer).await;
+        (setup.peer_url, setup.dial) = (proxy.url(), network.clone());
+        proxies.push(proxy);
+    })
+    .await;
+    let leader = cluster.iter().position(|it| it.node().replica.role().leading.is_some()).unwrap();
+    let (node, mut locks) =
+        (cluster[1 - leader].node(), LockClient::new(cluster[1 - leader].connect().await));
+    let request = LockRequest { name: "m".into(), lease: 0 };
+    let mut key = locks.lock(request.clone()).await.unwrap().into_inner().key;
+    let mut waiters = JoinSet::new();
+    for _ in 0..WAITERS {
+        let (mut locks, request) = (locks.clone(), request.clone());
+        waiters.spawn(async move { locks.lock(request).await.unwrap().into_inner().key });
+    }
+    let is_queued = || (node.queue_front(b"m", 0).length == WAITERS + 1).then_some(());
+    eventually(node, "all wait", is_queued).await;
+
+    network.is_down.store(true, Ordering::Relaxed);
+    proxies[leader].close_connections();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    network.is_down.store(false, Ordering::Relaxed);
+    // With retries of their own, each waiter would connect 20 times.
+    let refused = network.refused.load(Ordering::Relaxed);
+    assert!((1..2 * WAITERS).contains(&refused), "{refused} attempts");
+    for _ in 0..3 {
+        locks.unlock(UnlockRequest { key }).await.unwrap();
+        key = within("the next grant", waiters.join_next()).await.unwrap().unwrap();
+    }
 }
