@@ -17,12 +17,11 @@ pub enum ServerError {
     )]
     Listen { address: Address, source: std::io::Error, flag: &'static str },
     #[error(
-        "{} has the data of an etcd member, and starting now would create an empty cluster: import the \
-         data with `holdfast restore {} --data-dir {}` and start with that --data-dir, or remove the etcd \
-         data",
-        file.display(), file.display(), wanted.display()
+        "{} has the data of an etcd member, and starting now would create an empty cluster: {advice}, \
+         or remove the etcd data",
+        file.display()
     )]
-    EtcdData { file: PathBuf, wanted: PathBuf },
+    EtcdData { file: PathBuf, advice: String },
     #[error(
         "data dir {}: user {user} may not write there: make that user the owner (`chown {user}`), or run \
          this as another user (for a container, `--user 0` or `user: root`)", path.display()

@@ -10,6 +10,7 @@ use std::{env, fs};
 
 use super::ServerError;
 use crate::config::{Config, ETCD_FOLDERS, InitialClusterState};
+use holdfast_common::shell::quoted;
 use holdfast_node::StartError;
 
 /// Where a member of etcd has its keys, below its data directory.
@@ -26,7 +27,7 @@ const MAX_EMPTY_LEVELS: usize = 3;
 /// cluster while they may be in such a folder.
 pub(super) fn check(config: &Config, is_new: bool) -> Result<Vec<String>, ServerError> {
     if is_new && let Some((file, wanted)) = etcd_file(config) {
-        return Err(ServerError::EtcdData { file, wanted });
+        return Err(ServerError::EtcdData { advice: import_advice(config, &file, &wanted), file });
     }
     // A member that joins receives the data of its cluster.
     let founds = is_new && config.initial_cluster_state == InitialClusterState::New;
@@ -43,6 +44,29 @@ pub(super) fn check(config: &Config, is_new: bool) -> Result<Vec<String>, Server
         ));
     }
     Ok(warnings)
+}
+
+/// How to restore `file` into `wanted`, so that this member accepts that directory.
+fn import_advice(config: &Config, file: &Path, wanted: &Path) -> String {
+    let [file, wanted] = [file, wanted].map(|path| quoted(&path.to_string_lossy()));
+    let then = "and start with that --data-dir";
+    let is_alone = config.initial_cluster.len() == 1
+        && config.discovery.is_none()
+        && config.bootstrap_error.is_none();
+    if !is_alone {
+        // Members that import their own files would get different cluster ids.
+        return format!(
+            "copy one snapshot of etcd to all members (docs/operate/migrate.md), import it with `holdfast restore \
+             SNAPSHOT FLAGS --data-dir {wanted}`, where FLAGS are all of this member's flags, {then}"
+        );
+    }
+    let urls = config.initial_advertise_peer_urls.join(",");
+    let [name, urls, token] =
+        [&config.name, &urls, &config.initial_cluster_token].map(|it| quoted(it));
+    format!(
+        "import the data with `holdfast restore {file} --data-dir {wanted} --name {name} \
+         --initial-advertise-peer-urls {urls} --initial-cluster-token {token}` {then}"
+    )
 }
 
 fn refusal(folder: &Path, data_dir: &Path) -> ServerError {

@@ -57,3 +57,20 @@ fn members_that_are_restored_with_discovery_form_one_cluster() {
         assert_eq!(listed.matches("peerURLs").count(), 2, "{listed}");
     }
 }
+
+#[test]
+fn the_command_that_a_member_prints_beside_the_data_of_etcd_works() {
+    let fixture = Fixture::new();
+    std::fs::create_dir_all(fixture.path("data/member/snap")).unwrap();
+    fixture.write("data/member/snap/db", include_bytes!("../../formats/data/etcd-3.5.snapshot"));
+    let (urls, _) = URLS.split_once("--initial-cluster").unwrap();
+    let flags = format!("--name a --initial-cluster-token t --data-dir DIR/data {urls}");
+    let (_, advice) = fixture.start(Path::new(HOLDFAST), &flags).refusal();
+    let command = advice.split('`').nth(1).and_then(|it| it.strip_prefix("holdfast "));
+    let restored = fixture.holdfast(command.expect(&advice));
+    assert!(restored.status.success(), "{advice}: {restored:?}");
+    let flags = format!("{flags} --data-dir DIR/data.holdfast");
+    let member = fixture.start(Path::new(HOLDFAST), &flags);
+    assert!(has_keys(&fixture), "{}", member.log());
+    assert!(!member.log().contains("has changed since the first start"), "{}", member.log());
+}
