@@ -6,6 +6,7 @@ use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use self::pause::HeldBack;
 use crate::Applied;
 use crate::disk::growth;
 use crate::memory::MemoryGuard;
@@ -13,7 +14,7 @@ use holdfast_forwarding::proposals::Router;
 use holdfast_forwarding::proposals::calls::Answer;
 use holdfast_forwarding::proposals::write_limit::{Permit, WriteLimit};
 use holdfast_raft::replica::{Failure, Replica};
-use holdfast_state_machine::{Command, Cost, Principal};
+use holdfast_state_machine::{Command, Cost, Principal, Reply};
 
 /// The next proposal waits until this is dropped.
 pub(crate) type Turn = Option<futures::channel::oneshot::Sender<()>>;
@@ -26,6 +27,7 @@ pub struct Proposer {
     pub(crate) memory_guard: Arc<MemoryGuard>,
     /// Set once the cluster is known to be in no [`pause`].
     pub(crate) is_pause_over: AtomicBool,
+    pub(crate) guards: Arc<pause::Guards>,
 }
 
 impl Proposer {
@@ -71,8 +73,12 @@ impl Proposer {
         turn: Turn,
     ) -> Result<Applied, Failure> {
         self.replica.check_version(&command)?;
+        let mut guards = Vec::new();
         if self.is_paused_for(&command) {
-            Box::pin(self.hold_back(principal.as_ref(), &command)).await?;
+            match Box::pin(self.hold_back(principal.as_ref(), &command)).await? {
+                HeldBack::Behind(placed) => guards = placed,
+                HeldBack::Busy { revision } => return Ok(Applied { revision, reply: Reply::Busy }),
+            }
         }
         let cost = self.write_limit.cost(principal.as_ref(), &command);
         // Without a wait for another leader, because the next commands of the session wait for this one.
@@ -81,9 +87,17 @@ impl Proposer {
         }
         let permit = self.admit(principal.as_ref(), &command, cost, true).await?.0;
         let (id, payload) = self.router.encode(principal, command, self.router.time_in(term)?)?;
-        let mut call = self.router.append_in_term(term, id, payload, permit)?;
-        drop(turn);
-        let answer = call.answer().await?;
+        let append = async move |router: &Router| {
+            let mut call = router.append_in_term(term, id, payload, permit)?;
+            drop(turn);
+            call.answer().await
+        };
+        let answer = if guards.is_empty() {
+            append(&self.router).await?
+        } else {
+            let router = self.router.clone();
+            self.behind(guards, async move { append(&router).await }).await?
+        };
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
 
@@ -185,9 +199,25 @@ impl Proposer {
     ) -> Result<Answer, Failure> {
         if self.is_paused_for(&command) {
             // Boxed, so that the future of every write stays small.
-            Box::pin(self.hold_back(principal.as_ref(), &command)).await?;
+            return Box::pin(self.submit_in_pause(principal, command)).await;
         }
         self.submit(principal, command).await
+    }
+
+    async fn submit_in_pause(
+        &self,
+        principal: Option<Principal>,
+        command: Command,
+    ) -> Result<Answer, Failure> {
+        let guards = match self.hold_back(principal.as_ref(), &command).await? {
+            HeldBack::Behind(guards) => guards,
+            HeldBack::Busy { revision } => {
+                return Ok(Answer { revision, reply: Ok(Reply::Busy), further: Vec::new() });
+            }
+        };
+        let (permit, router) =
+            (self.permit(principal.as_ref(), &command).await?, self.router.clone());
+        self.behind(guards, async move { router.submit(principal, command, permit).await }).await
     }
 
     async fn submit(
@@ -195,13 +225,23 @@ impl Proposer {
         principal: Option<Principal>,
         command: Command,
     ) -> Result<Answer, Failure> {
-        self.replica.check_version(&command)?;
-        let cost = self.write_limit.cost(principal.as_ref(), &command);
-        self.check_disk_space(&command, cost).await?;
-        let (permit, cost) = self.admit(principal.as_ref(), &command, cost, false).await?;
-        // After the wait, during which other commands may have taken memory.
-        self.memory_guard.check_memory(&command, cost)?;
+        let permit = self.permit(principal.as_ref(), &command).await?;
         self.router.submit(principal, command, permit).await
+    }
+
+    /// Makes all checks of a single command, and waits for room in the log.
+    async fn permit(
+        &self,
+        principal: Option<&Principal>,
+        command: &Command,
+    ) -> Result<Option<Permit>, Failure> {
+        self.replica.check_version(command)?;
+        let cost = self.write_limit.cost(principal, command);
+        self.check_disk_space(command, cost).await?;
+        let (permit, cost) = self.admit(principal, command, cost, false).await?;
+        // After the wait, during which other commands may have taken memory.
+        self.memory_guard.check_memory(command, cost)?;
+        Ok(permit)
     }
 }
 

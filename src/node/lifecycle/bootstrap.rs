@@ -357,7 +357,7 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.reader.clone().run_read_index());
     tasks.spawn(node.leases.clone().run_lease_renewal());
     tasks.spawn(node.leases.clone().run_lease_expiry());
-    tasks.spawn(node.proposer.clone().report_pause());
+    tasks.spawn(node.proposer.clone().run_pause());
     tasks.spawn(node.leadership.clone().report_leaders(contact.clone()));
     tasks.spawn(node.leadership.clone().track_leader(has_leader, participation, contact));
     tasks.spawn(node.compactor.clone().remove_compacted_history(compacted));

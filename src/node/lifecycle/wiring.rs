@@ -84,6 +84,7 @@ impl Node {
             write_limit: write_limit.clone(),
             memory_guard: memory_guard.clone(),
             is_pause_over: false.into(),
+            guards: Arc::default(),
         });
         let logins = Arc::new(Logins {
             replica: replica.clone(),
