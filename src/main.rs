@@ -128,17 +128,24 @@ fn grouped_commands(line: &clap::Command) -> String {
 }
 
 fn parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
-    let mut matches = match_words(words)?;
+    let mut matches = match_words(command_line(), words);
+    let with_files = match &matches {
+        Ok(matches) => matches,
+        // An env file may have the variable that is missing, or replace the one that is wrong.
+        Err(_) => &match_words(command_line().ignore_errors(true), words)?,
+    };
     // SAFETY: no other threads exist yet.
-    let loaded = unsafe { cli::load_env_files(&matches) };
+    let loaded = unsafe { cli::load_env_files(with_files) };
     if loaded.map_err(|reason| clap::Error::raw(clap::error::ErrorKind::Io, reason))? {
-        matches = match_words(words)?;
+        matches = match_words(command_line(), words);
     }
-    Arguments::from_arg_matches(&matches).map_err(|error| error.format(&mut command_line()))
+    Arguments::from_arg_matches(&matches?).map_err(|error| error.format(&mut command_line()))
 }
 
-fn match_words(words: &[OsString]) -> Result<clap::ArgMatches, clap::Error> {
-    let mut line = command_line();
+fn match_words(
+    mut line: clap::Command,
+    words: &[OsString],
+) -> Result<clap::ArgMatches, clap::Error> {
     if is_offline_init(words) {
         // All its variables are for connecting, so a malformed one must not stop it.
         line = line.mut_subcommand("init", |init| init.mut_args(|flag| flag.env(None)));
@@ -172,8 +179,8 @@ fn print_etcd_version() -> ExitCode {
 }
 
 /// Keeps sled from running the program `sync`. It writes out all file systems of the machine, and hangs if one
-/// of them hangs. The state's own files are synced when it is opened (`sled_store/sled.rs`). A member
-/// runs no other programs.
+/// of them hangs. The state's own files are synced when it is opened (`sled_store/sled.rs`). Neither a member nor
+/// a command that opens a state runs other programs.
 fn hide_sync_program() {
     // SAFETY: no other threads exist yet. `/dev/null` is a file, so it cannot contain programs.
     unsafe { std::env::set_var("PATH", "/dev/null") }
@@ -238,6 +245,10 @@ fn main() -> ExitCode {
             );
         }
         Some(Command::Client(command)) => {
+            use cli::Command::{Import, Restore, Snapshot};
+            if matches!(command, Restore(_) | Import(_) | Snapshot(_)) {
+                hide_sync_program();
+            }
             use_huge_pages(true);
             return cli::run(command);
         }

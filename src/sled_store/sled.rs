@@ -211,7 +211,7 @@ fn open_db(path: &Path, cache_bytes: usize, files: Files) -> io::Result<Db> {
         let prepared = repair::ensure_closed(path).and_then(|()| {
             // Data that a killed process wrote without a sync is read from the page cache, and recovery builds on it. So it
             // must be on the disk first. sled runs the program `sync` for that, which waits for the files of all programs.
-            // Members therefore hide that program from sled (`main.rs`).
+            // `holdfast` therefore hides that program from sled (`main.rs`).
             if files == Files::MaybeUnsynced && path.is_dir() {
                 sync_tree(path)?;
             }

@@ -55,6 +55,23 @@ async fn every_command_finds_the_cluster_by_etcdctls_variables() {
 }
 
 #[tokio::test]
+async fn an_env_file_is_read_before_flags_and_variables_are_checked() {
+    let (cluster, at) = member().await;
+    let file = cluster.dir().join("client.env");
+    let file = file.to_str().expect("it is text");
+    let get = ["get", "key", "--endpoints", &at, "--env-file", file];
+    std::fs::write(file, "ETCDCTL_COMMAND_TIMEOUT=30s\n").expect("written");
+    assert_eq!(code(&with(&[("ETCDCTL_COMMAND_TIMEOUT", "soon")], &get).await), Some(0));
+
+    let with_cert = [&get[..], &["--cert", "absent.crt"]].concat();
+    let refused = text(&with(&[], &with_cert).await);
+    assert!(refused.contains("--key") && !refused.contains("absent."), "{refused}");
+    std::fs::write(file, "ETCDCTL_KEY=absent.key\n").expect("written");
+    let opened = text(&with(&[], &with_cert).await);
+    assert!(opened.contains("absent."), "{opened}");
+}
+
+#[tokio::test]
 async fn output_is_json_on_request() {
     if is_etcd() {
         return;
