@@ -20,6 +20,7 @@ pub mod format;
 mod key_count;
 pub mod new_cluster;
 pub mod offline;
+pub mod old_data;
 pub mod reader;
 pub mod restore;
 pub mod save;

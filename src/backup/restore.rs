@@ -78,7 +78,7 @@ pub struct Restored {
 }
 
 /// Makes the data directory of `member` from `file`, and sets the data aside that it had. `progress` is called with the
-/// bytes of keys and values copied so far.
+/// bytes of keys and values copied so far. The caller needs consent for data that [has served](super::old_data).
 ///
 /// # Errors
 ///

@@ -78,6 +78,11 @@ pub(super) fn is_data_dir(dir: &Path) -> bool {
     [MEMBER_FILE, LOCK_FILE].iter().any(|name| dir.join(name).exists())
 }
 
+/// Whether `dir` is a data directory with a part of a member's data. A link counts even if its target is gone.
+pub(super) fn has_data(dir: &Path) -> bool {
+    is_data_dir(dir) && NEW_PARTS.iter().any(|part| dir.join(part).symlink_metadata().is_ok())
+}
+
 /// Completes an interrupted move, if there is one.
 pub(super) fn complete(dir: &Path) -> Result<(), SwapError> {
     for swap in [FORCE, RESTORE] {

@@ -2,6 +2,8 @@
 //!
 //! It takes all flags and environment variables of the server, so a member is restored and started with the same ones.
 
+mod consent;
+
 use std::error::Error;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
@@ -16,7 +18,7 @@ use holdfast_backup::new_cluster::{FirstRevision, NewMember, Plan, RestoredMembe
 use holdfast_backup::restore::{self as from_file, Restored};
 use holdfast_backup::scratch::ScratchDir;
 use holdfast_backup::summary::StateSummary;
-use holdfast_backup::{empty, force_new_cluster};
+use holdfast_backup::{empty, force_new_cluster, old_data};
 use holdfast_base::types::text::printable;
 use holdfast_base::vfs::private;
 use holdfast_server::config::{Config, Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
@@ -63,7 +65,8 @@ fn token_digits(text: &str) -> Result<TokenDigits, &'static str> {
     mut_args = |flag| flag.help_heading(None),
     after_help = "Stop all members of the old cluster. Then run this for every member of the new one, with the same file and\n\
                   options. It accepts all flags and variables of `holdfast server`, so pass those of the member.\n\
-                  The member's old data moves to before-restore-N/ in its data directory.\n\n\
+                  The member's old data moves to before-restore-N/ in its data directory. If it has served, that needs\n\
+                  --replace-data, or your answer at a terminal.\n\n\
                   Holders from the old cluster may work until their TTLs expire, so the new cluster starts with a pause in\n\
                   which it grants no locks, and renews no leases from the file. Everything else works during the pause.\n\n\
                   Exit codes: 0 done, 1 refused, 2 wrong usage."
@@ -81,6 +84,11 @@ pub struct Options {
     /// Start without a file or data, but above the fencing tokens of every earlier cluster of Holdfast or etcd
     #[arg(long, conflicts_with_all = ["file", "keep_revisions", "mark_compacted"])]
     empty: bool,
+
+    /// Replace data that has served, without asking. Never pass this in anything that runs at each start, because each
+    /// run loses all changes since the backup
+    #[arg(long)]
+    replace_data: bool,
 
     /// The length of the new fencing tokens, which follow the clock. Pass 14 for clients in Lua, such as APISIX, but only if no
     /// fence has seen a longer token [default: 14, or 16 if the old cluster may have issued tokens that long]
@@ -123,11 +131,7 @@ impl Options {
     /// The member, and its settings.
     fn new_member(&self) -> Result<(NewMember, Config), Box<dyn Error>> {
         let mut config = ServerArgs::from(self.member.clone()).check()?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let found = runtime.block_on(find_members(&mut config));
-        // Dropping it would wait for name look-ups, which can hang.
-        runtime.shutdown_background();
-        found?;
+        block_on(find_members(&mut config))??;
         let settings = process::settings(&config);
         let member = NewMember {
             data_dir: settings.data_dir,
@@ -164,6 +168,14 @@ impl Options {
         empty::write(&scratch.draft())?;
         Ok((scratch.draft(), Some(scratch)))
     }
+}
+
+fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
+    let runtime = super::runtime(1)?;
+    let result = runtime.block_on(work);
+    // Dropping it would wait for name look-ups, which can hang.
+    runtime.shutdown_background();
+    Ok(result)
 }
 
 /// Completes the list of members in `config`. Without it, each member would be restored as a cluster of its own.
@@ -204,6 +216,9 @@ fn restore_member(
     let owner = fs::metadata(&member.data_dir)
         .ok()
         .filter(|it| it.uid() != 0 && rustix::process::geteuid().is_root());
+    if !options.replace_data {
+        check_old_data(config)?;
+    }
     let (file, _scratch) = options.source()?;
     let total = fs::metadata(&file).map_or(0, |metadata| metadata.len());
     let mut progress = Progress::new("restoring", total);
@@ -227,6 +242,19 @@ fn restore_member(
         eprintln!("holdfast: {warning}");
     }
     Ok(())
+}
+
+/// Fails if the member has data that has served, unless the operator agrees to replace it.
+fn check_old_data(config: &Config) -> Result<(), Box<dyn Error>> {
+    match block_on(old_data::served(&config.data_dir, config.wal_dir.as_deref()))?? {
+        Some(found) if !consent::is_given(&found)? => Err(format!(
+            "{found}, so nothing is restored. To continue with that data, start the member without `restore`, and \
+             remove `restore` from any start script. To set it aside and lose all changes since the backup, run this \
+             once with --replace-data"
+        )
+        .into()),
+        _ => Ok(()),
+    }
 }
 
 /// After root has restored into the directory of a service, that service must be able to write the files.

@@ -85,7 +85,7 @@ pub use leases::renewal::Renewal;
 pub use lifecycle::bootstrap::{
     Faults, Member as RunningMember, Platform, Settings, Sizes, StartError,
 };
-pub use lifecycle::data_dir::DataDir;
+pub use lifecycle::data_dir::{DataDir, DataDirError};
 pub use lifecycle::{bootstrap, log_dir, restore, stopped_member};
 pub use membership::false_founder::refuse_false_founder;
 pub use membership::replacement::is_replaced;

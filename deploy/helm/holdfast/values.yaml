@@ -96,7 +96,7 @@ backup:
   # docs/operate/kubernetes.md#backups-without-root. Without it, backups authenticate as root if auth.enabled is set.
   userSecretName: ""
 
-# Each Pod that starts waits for a snapshot, and begins a new cluster from it: docs/operate/backup.md#restore.
+# Each Pod that starts waits for you to send a snapshot, and replaces its data by that: docs/operate/backup.md#restore.
 restore:
   enabled: false
   # For `holdfast restore`, such as --holdfast-restore-pause=10m or --keep-revisions.

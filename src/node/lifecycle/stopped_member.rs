@@ -20,7 +20,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures::TryStreamExt;
-use openraft::storage::RaftLogReader;
+use openraft::storage::{RaftLogReader, RaftLogStorage};
 
 use super::data_dir::{DataDir, DataDirError};
 use super::log_dir;
@@ -101,6 +101,32 @@ impl StoppedMember {
             _data_dir: data_dir,
         })
     }
+}
+
+/// Whether the member in `path` has ever led or followed a leader. It reads only the log, and changes nothing. `None` if the
+/// log is empty, as damage can leave it too.
+///
+/// # Errors
+///
+/// If a member is running on the directory, or `member.json` or the log is damaged or missing.
+pub async fn has_served(path: &Path) -> Result<Option<bool>, StoppedMemberError> {
+    let data_dir = DataDir::open_stopped(Arc::new(ReadOnlyVfs), path)?;
+    has_had_leader(&data_dir.log()).await.map_err(StoppedMemberError::Log)
+}
+
+async fn has_had_leader(log_dir: &Path) -> io::Result<Option<bool>> {
+    // Only entries fill a segment. This spares the memory for a copy of a long log.
+    if log_dir::segments(&ReadOnlyVfs, log_dir)?.len() > 1 {
+        return Ok(Some(true));
+    }
+    let mut log = open_log(log_dir)?;
+    // A member that has received the whole state may have no entry yet.
+    if log.read_vote().await?.is_some_and(|vote| vote.committed) {
+        return Ok(Some(true));
+    }
+    // The first entry of a new cluster and the start of a restored log have term 0, which no leader has.
+    let last = log.get_log_state().await?.last_log_id;
+    Ok(last.map(|id| id.committed_leader_id().term > 0))
 }
 
 /// Opens a copy of the log in `dir`.

@@ -36,7 +36,8 @@ async fn restore(cluster: &mut Cluster, members: usize, options: &str) -> Instan
     cluster.kill_all();
     for member in 0..members {
         let flags = cluster.identity(member).join(" ");
-        must(cluster, program(), &format!("$0 restore saved {options} {flags}")).await;
+        must(cluster, program(), &format!("$0 restore saved --replace-data {options} {flags}"))
+            .await;
     }
     let before = Instant::now();
     cluster.start_all().await;

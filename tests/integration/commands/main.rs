@@ -17,6 +17,7 @@ mod once;
 mod outages;
 #[cfg(target_os = "linux")]
 mod reap;
+mod restores;
 mod saves;
 mod secrets;
 mod terminal;

@@ -12,14 +12,14 @@ use tokio::sync::mpsc;
 use crate::{LIMIT, Running, WAITS, holdfast, member, program, run, shell_code};
 
 /// A terminal in whose foreground a program runs, as a shell starts it.
-struct Terminal {
+pub struct Terminal {
     child: Child,
     keyboard: File,
     screen: mpsc::UnboundedReceiver<String>,
 }
 
 impl Terminal {
-    fn spawn(mut command: Command) -> Terminal {
+    pub fn spawn(mut command: Command) -> Terminal {
         let (mut ours, mut theirs) = (0, 0);
         let (name, termios, size) = (null_mut(), null_mut(), null_mut());
         // SAFETY: `openpty` writes two new descriptors, which we then own.
@@ -61,11 +61,11 @@ impl Terminal {
         Terminal::spawn(bash)
     }
 
-    fn type_keys(&mut self, text: &[u8]) {
+    pub fn type_keys(&mut self, text: &[u8]) {
         self.keyboard.write_all(text).expect("it is open");
     }
 
-    async fn shows(&mut self, expected: &str) {
+    pub async fn shows(&mut self, expected: &str) {
         let shown = async {
             let mut all = Vec::new();
             while let Some(line) = self.screen.recv().await {
@@ -79,7 +79,7 @@ impl Terminal {
         tokio::time::timeout(LIMIT, shown).await.unwrap_or_else(|_| panic!("no {expected}"));
     }
 
-    async fn code(mut self) -> Option<i32> {
+    pub async fn code(mut self) -> Option<i32> {
         self.code_within(LIMIT).await.expect("the process exits")
     }
 

@@ -69,13 +69,23 @@ spec:
         - name: restore
           {{- include "holdfast.container" . | nindent 10 }}
           {{- include "holdfast.memberResources" . | nindent 10 }}
-          args: {{ concat (list "restore" "/restore/snapshot.db") .Values.restore.flags | toJson }}
+          args: {{ concat (list "restore" "/restore/snapshot.db" "--replace-data") .Values.restore.flags | toJson }}
           env:
             {{- include "holdfast.identityEnv" . | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
             - {name: restore, mountPath: /restore}
             - {name: tmp, mountPath: /tmp}
+        # The kubelet may repeat any init container. Without the file, `restore` cannot replace data that has served since.
+        - name: discard
+          image: {{ quote .Values.restore.image }}
+          {{- include "holdfast.containerSecurity" . | nindent 10 }}
+          {{- include "holdfast.memberResources" . | nindent 10 }}
+          workingDir: /var/lib/holdfast
+          command: [sh, -ec, rm -f /restore/snapshot.db]
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/holdfast}
+            - {name: restore, mountPath: /restore}
       {{- end }}
       containers:
         - name: holdfast

@@ -89,6 +89,12 @@ fn the_readme_leads_to_a_lock() {
     page.assert_all_taken();
 }
 
+/// The `restore` in `block`, as the manual advises it without a terminal.
+fn with_consent(block: &str) -> String {
+    assert!(!block.contains("--replace-data"), "people copy this line into start scripts");
+    block.replace("holdfast restore ", "holdfast restore --replace-data ")
+}
+
 #[test]
 #[ignore = "needs root namespaces"]
 fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
@@ -107,7 +113,7 @@ fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
     drop(members);
 
     let least_revision = revision_by_the_clock();
-    let members = site.start(&MACHINES, &page.take("With your own flags"));
+    let members = site.start(&MACHINES, &with_consent(&page.take("With your own flags")));
     operator.run(&page.take("Restore"));
     assert_equal(&operator.run(&page.take("What a restore keeps")));
     operator.run(&page.take("Restore"));
@@ -118,7 +124,8 @@ fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
     assert!((least_revision..10_u64.pow(14)).contains(&short), "{short}");
     drop(members);
 
-    let _members = site.start(&MACHINES, &page.take("A new cluster that continues the tokens"));
+    let empty = with_consent(&page.take("A new cluster that continues the tokens"));
+    let _members = site.start(&MACHINES, &empty);
     assert_eq!(color(&mut operator, ""), "");
     assert!(set_color(&mut operator, "first") > 40 * least_revision);
     // The module `restore`, `tests/e2e/packages` and `tests/e2e/tests/operations` run these.
@@ -146,7 +153,7 @@ fn the_data_outlive_a_lost_majority() {
     site.erase_data(&MACHINES[1..]);
     let saved = operator.run(&page.take("Lost majority"));
     assert!(saved.contains("term") && saved.contains("entry"), "{saved}");
-    let members = site.start(&MACHINES, &backup.take("With your own flags"));
+    let members = site.start(&MACHINES, &with_consent(&backup.take("With your own flags")));
     assert_equal(&operator.run(&backup.take("What a restore keeps")));
     assert_eq!(color(&mut operator, ""), "green");
 

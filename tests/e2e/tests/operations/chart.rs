@@ -195,6 +195,10 @@ fn a_chart_with_own_secrets_begins_from_a_snapshot(namespace: Namespace, snapsho
         pods.start_init_container(member, 1, program());
         let (code, log) = pods.end(member);
         assert_eq!(code, 0, "{log}");
+        pods.start_init_container(member, 2, program());
+        assert_eq!(pods.end(member).0, 0);
+        pods.start_init_container(member, 1, program());
+        assert_eq!(pods.end(member).0, 1, "a repeated init container must not restore again");
         pods.start(member, program());
     }
     pods.wait_until_ready(&ALL);
