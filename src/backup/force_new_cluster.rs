@@ -43,8 +43,9 @@ pub async fn force(member: &NewMember, pause: Pause) -> Result<Option<RestoredMe
     offline::save(data_dir, &snapshot).await?;
     let locked = Locked::new(data_dir)?;
     let new = NewMember { data_dir: locked.prepare(&FORCE)?, ..member.clone() };
-    let restored = restore(&snapshot, Plan { pause, ..Plan::default() }, &new, &mut |_| {})?;
+    let restored = restore(&snapshot, Plan { pause, ..Plan::default() }, &new, &mut |_| {});
     fs::remove_file(&snapshot).map_err(|source| ForceError::Io { path: snapshot, source })?;
+    let restored = restored?;
     locked.swap(&FORCE)?;
     Ok(Some(restored.restored_member))
 }

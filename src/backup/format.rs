@@ -55,10 +55,11 @@ pub struct Header {
     /// The term of the member that saved it.
     pub term: u64,
     pub members: Vec<SavedMember>,
-    /// For how long a client of the saved cluster may work without a renewal, as far as its member knew. The state itself has no
-    /// sessions, so it shows only the TTLs of those with locks.
+    /// See [`LongestTtl`](super::longest_ttl::LongestTtl), also for the next field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub longest_ttl_seconds: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub longest_ttl_lock: Option<String>,
 }
 
 /// A member of the cluster that was saved.
@@ -166,7 +167,7 @@ pub mod tests {
                 peer_urls: vec!["http://10.0.0.1:2380".to_owned()],
                 is_learner: false,
             }],
-            longest_ttl_seconds: None,
+            ..Header::default()
         };
         let pair = |key: &[u8], value: &[u8]| (key.to_vec(), value.to_vec());
         let blocks = vec![

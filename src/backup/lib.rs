@@ -18,6 +18,7 @@ pub mod etcd;
 pub mod force_new_cluster;
 pub mod format;
 mod key_count;
+pub mod longest_ttl;
 pub mod new_cluster;
 pub mod offline;
 pub mod old_data;

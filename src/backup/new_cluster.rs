@@ -12,6 +12,7 @@ use sha2::{Digest, Sha256};
 
 use super::archive::Archive;
 use super::format::Header;
+use super::longest_ttl::LongestTtl;
 use super::summary::{Outline, StateSummary};
 use holdfast_base::types::{ClusterId, MemberId};
 use holdfast_node::restore::{BuildError, DataDirBuilder};
@@ -20,7 +21,7 @@ use holdfast_raft::types::PeerNode;
 use holdfast_state_machine::{RestoreRebase, TokenDigits};
 
 /// The longest default TTL of any client.
-const USUAL_PAUSE: Duration = Duration::from_secs(60);
+pub const USUAL_PAUSE: Duration = Duration::from_secs(60);
 /// A pause stops all locks and jobs, and nothing ends it early. So only the operator can choose a longer one.
 const MAX_DERIVED_PAUSE: Duration = Duration::from_secs(600);
 
@@ -43,39 +44,48 @@ pub enum Pause {
 }
 
 impl Pause {
+    /// The choice of an operator who passes no flag.
+    pub const DEFAULT: Pause = Pause::Covering(Duration::ZERO);
+
+    /// Its length, if the old cluster's clients have no TTL beyond `longest`.
+    ///
+    /// # Errors
+    ///
+    /// If only the operator may choose so long a pause.
+    pub fn covering(self, longest: &LongestTtl) -> Result<Duration, PauseError> {
+        match self {
+            Pause::Exactly(pause) => Ok(pause),
+            Pause::Covering(ttl) if longest.duration() > MAX_DERIVED_PAUSE.max(ttl) => {
+                Err(PauseError(longest.clone()))
+            }
+            Pause::Covering(ttl) => Ok(USUAL_PAUSE.max(ttl).max(longest.duration())),
+        }
+    }
+
     /// The pause for the state `saved`, whose file has `header`.
     ///
     /// Any lease may have got a lock since the backup. One above [`MAX_DERIVED_PAUSE`] is taken for that of data, unless it is
     /// a session or in a queue.
     pub(super) fn beside(self, header: &Header, saved: &Outline) -> Result<Duration, PauseError> {
-        let configured = match self {
-            Pause::Covering(ttl) => USUAL_PAUSE.max(ttl),
-            Pause::Exactly(pause) => return Ok(pause),
-        };
-        let of_sessions = Duration::from_secs(header.longest_ttl_seconds.unwrap_or(0));
-        let of_locks = saved.longest_lock_ttl().max(of_sessions);
-        if of_locks > MAX_DERIVED_PAUSE.max(configured) {
-            return Err(PauseError { ttl_seconds: of_locks.as_secs() });
+        let of_locks = self.covering(&LongestTtl::in_file(header, saved))?;
+        if let Pause::Exactly(pause) = self {
+            return Ok(pause);
         }
         let leases = saved.machine.leases().iter();
         let ttls = leases.map(|(_, it)| Duration::from_secs(it.ttl_seconds.unsigned_abs()));
-        Ok(ttls
-            .filter(|ttl| *ttl <= MAX_DERIVED_PAUSE)
-            .fold(configured.max(of_locks), Duration::max))
+        Ok(ttls.filter(|ttl| *ttl <= MAX_DERIVED_PAUSE).fold(of_locks, Duration::max))
     }
 }
 
 /// The pause that would be safe is too long to be a default.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "a lock, a session or an earlier pause in the data lasts {ttl_seconds}s, so clients may hold other locks as long. \
-     Waiting for them would stop all locks and jobs for that long. To wait, pass --holdfast-restore-pause {ttl_seconds}s. \
-     Otherwise stop such clients, and pass the longest TTL of the others, such as 60s. A lock in the data stays \
-     held for its own TTL either way"
+    "{0}, so a client of the old cluster may work that long after a restore. Waiting for it stops all locks and jobs. To \
+     wait, pass --holdfast-restore-pause {seconds}s on every member. Otherwise stop such clients, and pass the longest TTL of \
+     the others, such as 60s. A lock in the data stays held for its own TTL either way",
+    seconds = .0.seconds
 )]
-pub struct PauseError {
-    ttl_seconds: u64,
-}
+pub struct PauseError(pub LongestTtl);
 
 /// The options of a restore, which must be the same on all members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,7 +107,7 @@ impl Default for Plan {
 
 impl From<RestoreRebase> for Plan {
     fn from(rebase: RestoreRebase) -> Plan {
-        let (first, pause) = (FirstRevision::Bumped, Pause::Covering(Duration::ZERO));
+        let (first, pause) = (FirstRevision::Bumped, Pause::DEFAULT);
         Plan { check_hash: true, rebase, first, pause, digits: None }
     }
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::etcd;
 use super::format::{Header, SavedMember};
+use super::longest_ttl::LongestTtl;
 use super::save::History;
 use super::scratch::ScratchDir;
 use super::summary::StateSummary;
@@ -23,9 +24,11 @@ pub enum SaveError {
 }
 
 /// What was saved.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Saved {
     pub summary: StateSummary,
+    /// That of the header.
+    pub longest_ttl: LongestTtl,
     /// The index and term of the last entry, and how many entries were replayed from the log.
     pub index: u64,
     pub term: u64,
@@ -54,17 +57,20 @@ pub async fn save_draft(
 ) -> Result<Saved, SaveError> {
     let member = StoppedMember::read(data_dir, &scratch.state_copy()).await?;
     let draft = scratch.draft();
-    write(&member, history, &draft).map_err(|source| SaveError::File { path: draft, source })?;
+    let image = history.select(member.machine.image());
+    let header = header(&member);
+    let longest_ttl = LongestTtl::in_header(&header);
+    write(image, header, &draft).map_err(|source| SaveError::File { path: draft, source })?;
     let StoppedMember { machine, index, term, replayed, .. } = &member;
     let summary = StateSummary::from_machine(machine);
-    Ok(Saved { summary, index: *index, term: *term, replayed: *replayed })
+    Ok(Saved { summary, longest_ttl, index: *index, term: *term, replayed: *replayed })
 }
 
-fn write(member: &StoppedMember, history: History, path: &Path) -> io::Result<()> {
-    let image = history.select(member.machine.image());
-    let pause_seconds = member.machine.pause_left_seconds().unwrap_or(0);
-    let header = Header {
-        longest_ttl_seconds: Some(image.longest_session_ttl_seconds().max(pause_seconds)),
+pub(super) fn header(member: &StoppedMember) -> Header {
+    let image = member.machine.image();
+    let mut header = Header {
+        longest_ttl_seconds: member.machine.pause_left_seconds(),
+        longest_ttl_lock: None,
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: member.cluster_id.to_string(),
         revision: image.revision(),
@@ -72,6 +78,11 @@ fn write(member: &StoppedMember, history: History, path: &Path) -> io::Result<()
         term: member.term,
         members: member.members.iter().cloned().map(SavedMember::from).collect(),
     };
+    LongestTtl::record(&mut header, &image);
+    header
+}
+
+fn write(image: Image, header: Header, path: &Path) -> io::Result<()> {
     let mut file =
         BufWriter::new(File::options().write(true).create_new(true).mode(0o600).open(path)?);
     write_in_etcd_format(image, header, &mut file)?;

@@ -1,11 +1,14 @@
-//! Finds out whether a restore would replace data that has served.
+//! Examines the data that a restore would replace.
 //!
 //! A restore that is left in a start script would roll its cluster back at each start. So only data that has provably never
 //! served is replaced without the operator's consent: that of a restore or a first start whose cluster has had no leader.
 
 use std::path::{Path, PathBuf};
 
+use super::longest_ttl::LongestTtl;
+use super::offline;
 use super::scratch::ScratchDir;
+use super::summary::Summarizer;
 use super::swap::{self, SwapError};
 use holdfast_base::vfs::OsVfs;
 use holdfast_node::restore::DataDirBuilder;
@@ -25,7 +28,7 @@ pub enum ServedData {
 }
 
 /// Whether `dir` has data of a member, however damaged. What an interrupted restore has left does not count.
-pub fn exists(dir: &Path) -> bool {
+fn exists(dir: &Path) -> bool {
     !DataDirBuilder::is_vacant(dir) && swap::has_data(dir)
 }
 
@@ -46,6 +49,19 @@ pub async fn served(dir: &Path, wal_dir: Option<&Path>) -> Result<Option<ServedD
         Err(StoppedMemberError::DataDir(DataDirError::InUse(path))) => Err(SwapError::InUse(path)),
         Err(reason) => Ok(Some(ServedData::Unreadable { path: dir.to_owned(), reason })),
     }
+}
+
+/// The longest TTL that a backup of the data in `dir` would show, or zero without data. It needs as much memory as a member.
+///
+/// # Errors
+///
+/// If the data cannot be read.
+pub async fn longest_ttl(dir: &Path) -> Result<LongestTtl, StoppedMemberError> {
+    let member = if exists(dir) { read(dir).await? } else { None };
+    let Some(member) = member else { return Ok(LongestTtl::default()) };
+    let mut summarizer = Summarizer::default();
+    member.machine.image().flatten().try_for_each(|pair| summarizer.add(&pair))?;
+    Ok(LongestTtl::in_file(&offline::header(&member), &summarizer.finish()?.1))
 }
 
 async fn has_served(dir: &Path) -> Result<bool, StoppedMemberError> {

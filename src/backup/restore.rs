@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::archive::{Archive, ArchiveError};
 use super::dropped_runs::DroppedRuns;
 use super::format::Header;
+use super::longest_ttl::LongestTtl;
 use super::new_cluster::{
     FirstRevision, NewMember, Pause, PauseError, Plan, RestoredMember, finish,
 };
@@ -259,6 +261,9 @@ pub struct Contents {
     pub summary: StateSummary,
     /// Equals the HashKV of a member with the same revision and compacted revision.
     pub hash: HashKv,
+    pub longest_ttl: LongestTtl,
+    /// What a restore without flags makes of it.
+    pub pause: Result<Duration, PauseError>,
 }
 
 /// Reads all of `file` and loads its state as a member would, in memory.
@@ -273,18 +278,24 @@ pub fn inspect(file: &Path) -> Result<Contents, RestoreError> {
 fn inspect_file(file: &Path) -> Result<Contents, Failure> {
     let mut archive = Archive::open(file, true)?;
     let unchanged = RestoreRebase { bump_revision: 0, mark_compacted: false, forget_leases: false };
-    let mut pairs = BTreeMap::new();
+    let (mut pairs, mut summarizer) = (BTreeMap::new(), Summarizer::default());
     archive.read(|pair| {
-        pairs.extend(unchanged.convert(pair)?);
+        let pair = unchanged.convert(pair)?;
+        pair.iter().try_for_each(|pair| summarizer.add(pair))?;
+        pairs.extend(pair);
         Ok::<(), Failure>(())
     })?;
+    let (header, (_, saved)) = (archive.header().clone(), summarizer.finish()?);
+    let longest_ttl = LongestTtl::in_file(&header, &saved);
+    let pause = Pause::DEFAULT.beside(&header, &saved);
+    drop(saved);
     let machine = Machine::load(&Memory::with_pairs(pairs))?;
-    let (header, summary) = (archive.header().clone(), StateSummary::from_machine(&machine));
+    let summary = StateSummary::from_machine(&machine);
     check_revision(&header, summary.revision)?;
     let bytes = std::fs::metadata(file).map_err(ArchiveError::from)?.len();
     let hash = machine.store().view().hash_kv(0, machine.version().number);
     let hash = hash.expect("the present revision can be read");
-    Ok(Contents { header, bytes, summary, hash })
+    Ok(Contents { header, bytes, summary, hash, longest_ttl, pause })
 }
 
 fn check_revision(header: &Header, found: i64) -> Result<(), Failure> {

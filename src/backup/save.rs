@@ -15,6 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::etcd;
 use super::format::{Header, SavedMember};
+use super::longest_ttl::LongestTtl;
 use holdfast_base::sync::until_true;
 use holdfast_node::Node;
 use holdfast_raft::replica::Failure;
@@ -125,6 +126,7 @@ fn build_header(node: &Node, revision: i64, applied_index: u64) -> Header {
     let default_ttl_seconds = node.intake.default_session_ttl_seconds().unsigned_abs();
     Header {
         longest_ttl_seconds: Some(default_ttl_seconds.max(node.restore_pause_seconds())),
+        longest_ttl_lock: None,
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: node.identity().cluster_id.to_string(),
         revision,
@@ -199,8 +201,7 @@ async fn send(
     send_timeout: Duration,
 ) -> Result<(), Failure> {
     let start = |(image, header): &mut (Image, Header)| {
-        let of_sessions = Some(image.longest_session_ttl_seconds());
-        header.longest_ttl_seconds = header.longest_ttl_seconds.max(of_sessions);
+        LongestTtl::record(header, image);
         image.convert_for_backup();
         etcd::Encoder::plan(image.clone(), header.clone())
     };

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
-use std::time::Duration;
 
 use foldhash::quality::RandomState;
 use foldhash::{HashMap, HashSet};
 
+use super::longest_ttl::LongestTtl;
 use holdfast_base::types::LeaseId;
 use holdfast_sled_store::Memory;
 use holdfast_state_machine::{
@@ -50,14 +50,8 @@ pub struct Outline {
     pub machine: Machine,
     /// The leases that hold a lock or wait for one, in order.
     pub lock_leases: Vec<LeaseId>,
-}
-
-impl Outline {
-    /// Zero without any lock.
-    pub fn longest_lock_ttl(&self) -> Duration {
-        let leases = self.lock_leases.iter().filter_map(|id| self.machine.leases().get(*id));
-        Duration::from_secs(leases.map(|it| it.ttl_seconds.unsigned_abs()).max().unwrap_or(0))
-    }
+    /// That of those leases. Zero without any.
+    pub longest_ttl: LongestTtl,
 }
 
 /// Builds a summary from the pairs of a state. The tables must come first.
@@ -130,6 +124,7 @@ impl Summarizer {
             return Err(Fault::corrupt(format!("revision {}", self.last_revision), reason));
         }
         let (mut locks, mut lock_leases) = (HashSet::default(), HashSet::default());
+        let mut longest = None;
         for (key, &Attached { exists, is_place, lease, named_lease }) in &self.attached {
             let corrupt =
                 |kind, reason| Fault::corrupt(format!("{kind} {}", key.escape_ascii()), reason);
@@ -141,8 +136,10 @@ impl Summarizer {
                 return Err(corrupt("key", format!("its lease {lease} is missing")));
             }
             // In cluster version 0, a key that names its lease in decimal is no place yet.
-            if is_place || names_lease(key, lease) || rw_mutex_of(key, lease).is_some() {
+            let queue = queue_name(key).filter(|_| is_place || names_lease(key, lease));
+            if let Some(name) = queue.or_else(|| rw_mutex_of(key, lease)) {
                 lock_leases.insert(lease);
+                longest = longest.max(machine.leases().get(lease).map(|it| (it.ttl_seconds, name)));
             }
             locks.extend(queue_name(key).filter(|name| match summary.version.number {
                 0 => queue_key(name, lease) == key[..],
@@ -152,7 +149,9 @@ impl Summarizer {
         let mut lock_leases = Vec::from_iter(lock_leases);
         lock_leases.sort_unstable();
         let summary = StateSummary { keys: self.live.len(), locks: locks.len(), ..summary };
-        Ok((summary, Outline { machine, lock_leases }))
+        let longest_ttl =
+            longest.map(|(ttl, name)| LongestTtl::of_lock(name, ttl)).unwrap_or_default();
+        Ok((summary, Outline { machine, lock_leases, longest_ttl }))
     }
 }
 

@@ -18,6 +18,7 @@ use super::bolt::{Bolt, BoltError};
 use super::etcd::{self, Change, Layer, Metadata};
 use super::format::{Header, record_head};
 use super::key_count::{KeyCount, MAX_HASHES};
+use super::longest_ttl::LongestTtl;
 use holdfast_base::types::MemberId;
 use holdfast_mvcc::stored;
 use holdfast_state_machine::{Fault, Pair, StatePart, schema};
@@ -26,11 +27,13 @@ use holdfast_state_machine::{Fault, Pair, StatePart, schema};
 const MAX_DECODED_BYTES: usize = 1 << 20;
 
 /// What a verified file holds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Totals {
     pub revision: i64,
     pub keys: usize,
     pub leases: usize,
+    /// That of the header.
+    pub longest_ttl: LongestTtl,
 }
 
 /// Reads all of the snapshot at `path`. For about a million keys or more, it needs nine bytes a record in that directory.
@@ -44,7 +47,14 @@ pub fn verify(path: &Path) -> Result<Totals, ArchiveError> {
     let mut count = KeyCount::new(path.parent().unwrap_or(path), MAX_HASHES);
     let newest = read_records(&mut file, &mut count)?;
     let keys = count.finish()?;
-    Ok(Totals { revision: tables.revision(newest)?, keys, leases: tables.totals.leases })
+    let (Writer::Holdfast(header) | Writer::Etcd(Metadata { header, .. })) = &tables.writer;
+    let longest_ttl = LongestTtl::in_header(header);
+    Ok(Totals {
+        revision: tables.revision(newest)?,
+        keys,
+        leases: tables.totals.leases,
+        longest_ttl,
+    })
 }
 
 /// What all snapshots of one cluster have in common: its id and its incarnation. etcd's files have neither.

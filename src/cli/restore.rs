@@ -8,13 +8,15 @@ use std::error::Error;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 use std::{fmt, fs, io};
 
 use clap::Args;
 use holdfast_common::secrets::hide;
 
 use super::progress::Progress;
-use holdfast_backup::new_cluster::{FirstRevision, NewMember, Plan, RestoredMember};
+use holdfast_backup::longest_ttl::LongestTtl;
+use holdfast_backup::new_cluster::{FirstRevision, NewMember, Pause, Plan, RestoredMember};
 use holdfast_backup::restore::{self as from_file, Restored};
 use holdfast_backup::scratch::ScratchDir;
 use holdfast_backup::summary::StateSummary;
@@ -222,7 +224,10 @@ fn restore_member(
     let (file, _scratch) = options.source()?;
     let total = fs::metadata(&file).map_or(0, |metadata| metadata.len());
     let mut progress = Progress::new("restoring", total);
-    let plan = options.plan(config);
+    let mut plan = options.plan(config);
+    if options.empty && matches!(plan.pause, Pause::Covering(_)) {
+        plan.pause = Pause::Exactly(pause_by_old_data(config)?);
+    }
     let restored = from_file::restore(&file, plan, member, &mut |bytes| progress.show(bytes))?;
     drop(progress);
     if config.force_new_cluster && member.members.len() > 1 {
@@ -255,6 +260,29 @@ fn check_old_data(config: &Config) -> Result<(), Box<dyn Error>> {
         .into()),
         _ => Ok(()),
     }
+}
+
+/// Without a file, only the member's old data can show the TTLs of the old cluster's clients.
+fn pause_by_old_data(config: &Config) -> Result<Duration, Box<dyn Error>> {
+    let usual = config.restore_pause.covering(&LongestTtl::default())?;
+    let longest = match block_on(old_data::longest_ttl(&config.data_dir))? {
+        Ok(longest) => longest,
+        Err(error) => {
+            eprintln!(
+                "holdfast: the old data cannot show which TTLs the pause must cover: {error}"
+            );
+            return Ok(usual);
+        }
+    };
+    let pause = config.restore_pause.covering(&longest)?;
+    if pause > usual {
+        eprintln!(
+            "holdfast: in this member's old data, {longest}: pass --holdfast-restore-pause {}s to each member that \
+             prints another cluster id",
+            pause.as_secs()
+        );
+    }
+    Ok(pause)
 }
 
 /// After root has restored into the directory of a service, that service must be able to write the files.

@@ -1,12 +1,13 @@
 //! `snapshot`: saves the state of a cluster in a file, and prints what a file holds.
 //!
-//! Columns and fields are those of `etcdutl snapshot status`. The hash equals the `HashKV` of a
+//! The columns and the first fields are those of `etcdutl snapshot status`. The hash equals the `HashKV` of a
 //! member with the same revision and compacted revision.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
@@ -20,6 +21,8 @@ use super::snapshot_target::room::Reserve;
 use super::snapshot_target::{Target, make_room};
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::{Endpoints, is_learner_error};
+use holdfast_backup::longest_ttl::LongestTtl;
+use holdfast_backup::new_cluster::{Pause, PauseError, USUAL_PAUSE};
 use holdfast_backup::offline;
 use holdfast_backup::restore::{Contents, inspect};
 use holdfast_backup::save::History;
@@ -45,7 +48,7 @@ enum Action {
     /// Save a snapshot of a running cluster or a stopped member to a file, and verify it
     #[command(after_help = SAVE_HELP)]
     Save(Box<SaveOptions>),
-    /// Check that a snapshot file can be restored, and print a summary. This needs as much memory as a member
+    /// Check that a snapshot file can be restored, and print a summary and any pause that `restore` will ask for. This needs as much memory as a member
     Status {
         /// The file: a snapshot of Holdfast or etcd
         file: PathBuf,
@@ -122,6 +125,9 @@ struct Saved<'a> {
     /// Only of a stopped member.
     #[serde(flatten)]
     log: Option<SavedLog>,
+    /// Only if `restore` will ask for it. The header does not show all that shorter pauses depend on.
+    #[serde(flatten)]
+    pause: Option<PauseFields<'a>>,
 }
 
 #[derive(Serialize)]
@@ -144,6 +150,29 @@ struct Status<'a> {
     leases: usize,
     cluster_id: &'a str,
     applied_index: u64,
+    #[serde(flatten)]
+    pause: PauseFields<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PauseFields<'a> {
+    restore_pause_seconds: u64,
+    /// Whether `restore` refuses the file without `--holdfast-restore-pause`.
+    restore_needs_pause_flag: bool,
+    longest_ttl_seconds: u64,
+    longest_ttl_lock: Option<&'a str>,
+}
+
+impl<'a> PauseFields<'a> {
+    fn new(pause: &Result<Duration, PauseError>, longest: &'a LongestTtl) -> PauseFields<'a> {
+        PauseFields {
+            restore_pause_seconds: pause.as_ref().map_or(longest.seconds, Duration::as_secs),
+            restore_needs_pause_flag: pause.is_err(),
+            longest_ttl_seconds: longest.seconds,
+            longest_ttl_lock: longest.lock.as_deref(),
+        }
+    }
 }
 
 /// Returns exit code 1 on failure, for example if the file or the member's data is damaged.
@@ -293,22 +322,33 @@ async fn confirm(mut endpoints: Endpoints) {
 }
 
 fn report(source: &Source, file: &str, is_json: bool) -> String {
-    match *source {
-        Source::Cluster(Totals { revision, keys, leases }, _) => match is_json {
-            true => json_line(&Saved { file, revision, total_key: keys, leases, log: None }),
-            false => format!("saved {file}: {keys} keys, {leases} leases, revision {revision}\n"),
-        },
-        Source::StoppedMember(data_dir, offline::Saved { summary, index, term, replayed }) => {
-            let StateSummary { revision, keys, leases, .. } = summary;
-            if is_json {
-                let log = Some(SavedLog { applied_index: index, term, replayed_entries: replayed });
-                return json_line(&Saved { file, revision, total_key: keys, leases, log });
-            }
-            format!(
-                "saved the state in {} as {file}\n{keys} keys, {leases} leases, revision {revision}, up to entry \
-                 {index} of term {term}; the last {replayed} entries were replayed from the log\n",
-                data_dir.display()
-            )
+    let (revision, keys, leases, longest_ttl, log) = match source {
+        Source::Cluster(it, _) => (it.revision, it.keys, it.leases, &it.longest_ttl, None),
+        Source::StoppedMember(_, it) => {
+            let StateSummary { revision, keys, leases, .. } = it.summary;
+            let log =
+                SavedLog { applied_index: it.index, term: it.term, replayed_entries: it.replayed };
+            (revision, keys, leases, &it.longest_ttl, Some(log))
+        }
+    };
+    let pause = Pause::DEFAULT.covering(longest_ttl);
+    if is_json {
+        let pause = pause.is_err().then(|| PauseFields::new(&pause, longest_ttl));
+        return json_line(&Saved { file, revision, total_key: keys, leases, log, pause });
+    }
+    let totals = format!("{keys} keys, {leases} leases, revision {revision}");
+    let text = match source {
+        Source::Cluster(..) => format!("saved {file}: {totals}\n"),
+        Source::StoppedMember(data_dir, offline::Saved { index, term, replayed, .. }) => format!(
+            "saved the state in {} as {file}\n{totals}, up to entry {index} of term {term}; the last {replayed} \
+             entries were replayed from the log\n",
+            data_dir.display()
+        ),
+    };
+    match pause {
+        Ok(_) => text,
+        Err(_) => {
+            format!("{text}`restore` will need --holdfast-restore-pause, because {longest_ttl}\n")
         }
     }
 }
@@ -320,8 +360,30 @@ fn print(text: &str) -> io::Result<()> {
 
 fn print_status(file: &Path, is_json: bool) -> Result<(), String> {
     let contents = inspect(file).map_err(|error| error.to_string())?;
-    let text = if is_json { json_line(&status(&contents)) } else { table(&contents) };
+    let text = if is_json {
+        json_line(&status(&contents))
+    } else {
+        table(&contents) + &pause_note(&contents)
+    };
     print(&text).map_err(|error| format!("standard output: {error}"))
+}
+
+/// Empty for the usual pause.
+fn pause_note(Contents { pause, longest_ttl, .. }: &Contents) -> String {
+    match pause {
+        Err(demand) => format!("`restore` will need --holdfast-restore-pause: {demand}\n"),
+        Ok(USUAL_PAUSE) => String::new(),
+        Ok(pause) if *pause == longest_ttl.duration() => {
+            format!(
+                "a restored cluster will grant no lock for {}s, because {longest_ttl}\n",
+                pause.as_secs()
+            )
+        }
+        Ok(pause) => format!(
+            "a restored cluster will grant no lock for {}s, because a lease has that TTL\n",
+            pause.as_secs()
+        ),
+    }
 }
 
 fn status(contents: &Contents) -> Status<'_> {
@@ -335,6 +397,7 @@ fn status(contents: &Contents) -> Status<'_> {
         leases: contents.summary.leases,
         cluster_id: &contents.header.cluster_id,
         applied_index: contents.header.applied_index,
+        pause: PauseFields::new(&contents.pause, &contents.longest_ttl),
     }
 }
 

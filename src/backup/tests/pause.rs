@@ -84,3 +84,18 @@ fn a_lock_outlasts_the_pause_and_no_lease_of_a_backup_is_ever_renewed() {
         assert_eq!(ended(&restored(&mut scene, &file, plan)), [false; 3], "{plan:?}");
     }
 }
+
+#[test]
+fn a_file_without_a_ttl_in_its_header_names_its_living_lock_beforehand() {
+    let (mut scene, mut member) = (Fixture::new(), with_lock());
+    member.ok(grant(10, 1_800));
+    member.ok(Command::Put(put_on("de\nploy/a", "", 10)));
+    let file = scene.file(&in_etcd_format(&member.machine));
+    let announced = inspect(&file).unwrap().pause.unwrap_err().to_string();
+    assert!(
+        announced.starts_with(r"the lock de\nploy was requested with a TTL of 1800s"),
+        "{announced}"
+    );
+    let refused = restore(&file, Plan::default(), &scene.member(), &mut |_| {}).unwrap_err();
+    assert!(refused.to_string().ends_with(&announced), "{refused}");
+}

@@ -34,7 +34,7 @@ fn in_all_formats(machine: &Machine) -> [Vec<u8>; 3] {
 fn the_totals_are_those_of_the_state_even_during_a_compaction() {
     let mut scene = Fixture::new();
     let etcd = verify(&scene.file(ETCD)).expect("whole");
-    assert_eq!(etcd, Totals { revision: 8, keys: 53, leases: 1 });
+    assert_eq!(etcd, Totals { revision: 8, keys: 53, leases: 1, longest_ttl: Default::default() });
     for seed in 0..8 {
         let (mut member, mut random) = (with_lock(), Random::new(seed));
         for at in 0..150 {
@@ -51,7 +51,11 @@ fn the_totals_are_those_of_the_state_even_during_a_compaction() {
         let short = image_in_etcd_format(without_history(machine.image()), header_of(machine));
         for file in in_all_formats(machine).iter().chain([&short]) {
             let totals = verify(&scene.file(file)).expect("whole");
-            assert_eq!(totals, Totals { revision, keys, leases }, "seed {seed}");
+            assert_eq!(
+                totals,
+                Totals { revision, keys, leases, longest_ttl: Default::default() },
+                "seed {seed}"
+            );
         }
     }
 }

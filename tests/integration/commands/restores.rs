@@ -20,6 +20,7 @@ use holdfast_messages::pb::holdfastpb::AcquireRequest;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::v3lockpb::LockRequest;
 use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -103,7 +104,7 @@ async fn a_member_that_has_only_waited_for_the_others_is_restored_without_consen
     for _ in 0..2 {
         let earlier = cluster.log(0).len();
         cluster.spawn(0);
-        let waits = || async { cluster.log(0)[earlier..].contains("waiting for").then_some(()) };
+        let waits = || async { cluster.log(0)[earlier..].contains("waits for").then_some(()) };
         eventually(LIMIT, "its wait", waits).await;
         cluster.kill(0);
         exits_with(0, restore(&cluster, 0, "--empty")).await;
@@ -147,6 +148,52 @@ async fn at_a_terminal_only_a_yes_after_the_question_is_consent() {
     }
 }
 
+/// Acquires and releases the lock `name`, as a pipeline does.
+async fn run_pipeline(cluster: &Cluster, name: &str, ttl: &str) {
+    let at = cluster.endpoint(0);
+    let handle = run(&at, &["locks", "acquire", name, "--ttl", ttl]).await.stdout;
+    let handle = String::from_utf8(handle).expect("it is text");
+    assert_eq!(code(&run(&at, &["locks", "release", "--handle", handle.trim()]).await), Some(0));
+}
+
+#[tokio::test]
+async fn the_pause_covers_a_lock_that_was_released_before_the_backup() {
+    let mut cluster = Cluster::start(1).await;
+    let status = async |cluster: &Cluster, line| {
+        exits_with(0, command(cluster, &format!("snapshot status {line}"))).await
+    };
+    run_pipeline(&cluster, "build", "5m").await;
+    assert!(!save(&cluster).await.contains("pause"));
+    assert!(status(&cluster, "saved").await.contains("no lock for 300s, because the lock build"));
+    fs::rename(cluster.dir().join("saved"), cluster.dir().join("ordinary")).unwrap();
+
+    run_pipeline(&cluster, "deploy", "30m").await;
+    let mut texts = vec![save(&cluster).await, status(&cluster, "saved").await];
+    let json: Value = serde_json::from_str(&status(&cluster, "saved --json").await).unwrap();
+    let fields = ["restorePauseSeconds", "restoreNeedsPauseFlag", "longestTtlLock"];
+    assert_eq!(fields.map(|it| json[it].clone()), [json!(1_800), json!(true), json!("deploy")]);
+    cluster.kill_all();
+    let offline = format!("snapshot save offline --data-dir {}", cluster.data_dir(0).display());
+    texts.push(exits_with(0, command(&cluster, &offline)).await);
+    for source in ["saved", "offline", "--empty"] {
+        texts.push(exits_with(1, restore(&cluster, 0, &format!("{source} --replace-data"))).await);
+    }
+    let mut forced = command(&cluster, "--force-new-cluster");
+    forced.args(cluster.arguments(0));
+    texts.push(exits_with(2, forced).await);
+    for text in texts {
+        assert!(text.contains("the lock deploy was requested with a TTL of 1800s"), "{text}");
+        assert!(text.contains("--holdfast-restore-pause"), "{text}");
+    }
+    for (line, pause) in [
+        ("saved --replace-data --holdfast-restore-pause 30m", "first 1800s"),
+        ("ordinary", "first 300s"),
+        ("--empty", "first 300s"),
+    ] {
+        assert!(exits_with(0, restore(&cluster, 0, line)).await.contains(pause), "{line}");
+    }
+}
+
 #[tokio::test]
 async fn no_command_waits_for_the_other_file_systems_of_the_machine() {
     let cluster = stopped(1, &[]).await;
@@ -177,7 +224,10 @@ async fn during_the_pause_tries_store_nothing_and_guards_leave_with_their_waiter
     let revision = async || read(&cluster, "").await.header.expect("a header").revision;
 
     let before = revision().await;
-    for line in [&["lock", "a", "--try", "--", "true"][..], &["locks", "acquire", "b", "--try"]] {
+    for line in [
+        &["lock", "a", "--try", "--", "true"][..],
+        &["locks", "acquire", "b", "--try", "--ttl", "1m"],
+    ] {
         assert_eq!(code(&run(&at, line).await), Some(75), "{line:?}");
     }
     let request = AcquireRequest { name: "c".into(), wait_ms: Some(0), ..Default::default() };
