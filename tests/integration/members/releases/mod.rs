@@ -163,6 +163,7 @@ async fn members_start_with_the_data_of_each_release() {
 async fn a_snapshot_of_each_release_is_restored_with_the_same_result() {
     for release in Release::all() {
         let file = directory(release).join("saved.holdsnap");
+        let has_pause = release.cluster_version >= 6;
         let members = open(1, |_, data| {
             let url = peer_url(0);
             let arguments = [
@@ -177,16 +178,19 @@ async fn a_snapshot_of_each_release_is_restored_with_the_same_result() {
             let Settings { data_dir, identity, initial_members: members, .. } = settings(&config);
             let new = NewMember { data_dir, identity, members };
             let saved = restore::check(&file).unwrap().revision;
-            let first = FirstRevision::At(saved + bump_revision(release));
-            let plan = Plan { first, pause: Pause::Exactly(Duration::ZERO), ..Plan::default() };
+            let mut plan = Plan { pause: Pause::Exactly(Duration::ZERO), ..Plan::default() };
+            match has_pause {
+                true => plan.rebase.bump_revision = bump_revision(release),
+                false => plan.first = FirstRevision::At(saved + bump_revision(release)),
+            }
             restore::restore(&file, plan, &new, &mut |_| {}).unwrap();
         });
         let members = members.await;
-        // Earlier releases restore without a pause, so their members must not be able to join this cluster.
+        // A member that was restored without a pause must not be able to join this cluster.
         let own_id = format!("cluster {}", members[0].node().identity().cluster_id);
         let with_own_id = |recorded: String| {
             let id = recorded.lines().find(|line| line.starts_with("cluster ")).unwrap();
-            assert_ne!(id, own_id);
+            assert_eq!(id == own_id, has_pause);
             recorded.replacen(id, &own_id, 1)
         };
         compare_edited(&members, release, "restored", with_own_id).await;

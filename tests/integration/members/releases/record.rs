@@ -160,7 +160,8 @@ async fn a_release_records_its_files() {
     {
         let identity = released.identity(cluster, 0, 1);
         let bump = format!("--bump-revision={}", bump_revision(release));
-        let arguments = [command, file.to_str().unwrap(), &bump];
+        // The recorded locks last for decades.
+        let arguments = [command, file.to_str().unwrap(), &bump, "--holdfast-restore-pause=0s"];
         let arguments: Vec<&str> =
             arguments.into_iter().chain(identity.iter().map(String::as_str)).collect();
         released.run(&arguments).await;
