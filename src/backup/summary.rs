@@ -128,6 +128,10 @@ impl Summarizer {
         for (key, &Attached { exists, is_place, lease, named_lease }) in &self.attached {
             let corrupt =
                 |kind, reason| Fault::corrupt(format!("{kind} {}", key.escape_ascii()), reason);
+            locks.extend(queue_name(key).filter(|name| match summary.version.number {
+                0 => !lease.is_none() && queue_key(name, lease) == key[..],
+                _ => !named_lease.is_none(),
+            }));
             if !exists {
                 return Err(corrupt("place", "the key is missing".to_owned()));
             } else if lease.is_none() {
@@ -141,10 +145,6 @@ impl Summarizer {
                 lock_leases.insert(lease);
                 longest = longest.max(machine.leases().get(lease).map(|it| (it.ttl_seconds, name)));
             }
-            locks.extend(queue_name(key).filter(|name| match summary.version.number {
-                0 => queue_key(name, lease) == key[..],
-                _ => named_lease == lease,
-            }));
         }
         let mut lock_leases = Vec::from_iter(lock_leases);
         lock_leases.sort_unstable();

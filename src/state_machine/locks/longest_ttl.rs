@@ -78,7 +78,7 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::sessions::{enter, open, with_sessions};
+    use crate::testing::sessions::{enter, with_sessions};
     use crate::testing::{Member, grant, put_on};
     use crate::{ClusterVersion, Command};
 
@@ -118,15 +118,14 @@ mod tests {
     #[test]
     fn sessions_and_moved_keys_count_but_data_does_not() {
         let mut member = with_sessions();
-        member.ok(grant(2, 86_400));
-        member.ok(Command::Put(put_on("cache/entry", "", 2)));
+        member.ok(grant(4, 86_400));
+        member.ok(Command::Put(put_on("cache/entry", "", 4)));
         assert_eq!(longest(&member), None);
-        member.ok(open(1));
         member.ok(enter(1, 1, &[(&"n".repeat(300), (1, 1))]));
         assert_eq!(longest(&member).unwrap().1, "n".repeat(MAX_NAME_BYTES));
-        member.ok(grant(3, 5));
-        member.ok(Command::Put(put_on("moved/3", "", 3)));
-        member.ok(Command::Put(put_on("moved/3", "", 2)));
+        member.ok(grant(5, 5));
+        member.ok(Command::Put(put_on("moved/5", "", 5)));
+        member.ok(Command::Put(put_on("moved/5", "", 4)));
         assert_eq!(longest(&member), Some((86_400, "moved".into())));
     }
 

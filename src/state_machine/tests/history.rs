@@ -75,6 +75,7 @@ fn each_way_to_end_a_place_has_its_cause() {
     join(&mut member, "n", 2, "me");
     member.ok(Command::Put(put("n/2", "")));
     member.ok(Command::LeaseRevoke { id: LeaseId(2) });
+    member.ok(Command::Unlock { key: key("n/2") });
     assert_eq!(last_end(&member), End::Detached);
     join(&mut member, "n", 3, "me");
     let renewed_at_index = member.machine.leases().get(LeaseId(3)).unwrap().renewed_at_index;

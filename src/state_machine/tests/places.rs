@@ -315,7 +315,7 @@ fn places_of_version_0_are_registered_when_the_version_rises() {
         assert_eq!(member.machine.place_info(b"m/3").unwrap().client, "10.0.0.1:5");
         member.restart();
     }
-    member.ok(Command::LeaseRevoke { id: LeaseId(2) });
+    member.ok(Command::Unlock { key: key("n/2") });
     assert_eq!(queue(&member, "n"), "n/1");
     let again = member.apply(Command::RaiseVersion(ClusterVersion::SUPPORTED));
     assert_eq!((again.effects, queue(&member, "n")), (vec![], "n/1".to_owned()));

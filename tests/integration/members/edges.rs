@@ -81,8 +81,16 @@ async fn an_election_with_clients_of_every_kind_has_one_leader() {
 #[tokio::test]
 #[ignore = "real clock"]
 async fn an_observer_sees_the_next_leader_when_a_leader_without_its_lease_is_removed() {
-    let cluster = cluster(1, &[]).await;
-    latest(&cluster[0]).await;
+    observe_a_leader_without_its_lease(true).await;
+    observe_a_leader_without_its_lease(false).await;
+}
+
+/// Before cluster version 7, such a leader leaves the queue when its first lease ends.
+async fn observe_a_leader_without_its_lease(is_latest: bool) {
+    let cluster = cluster(1, if is_latest { &[] } else { &["--holdfast-hold-version"] }).await;
+    if is_latest {
+        latest(&cluster[0]).await;
+    }
     let channel = cluster[0].connect().await;
     let (first, next) = (lease(&channel).await, lease(&channel).await);
     recipe(&channel, &format!("e/{first:x}"), first).await;
@@ -100,6 +108,11 @@ async fn an_observer_sees_the_next_leader_when_a_leader_without_its_lease_is_rem
     // The leader's key is not attached to the lease any more, so it is not deleted.
     let revoke = LeaseRevokeRequest { id: first };
     LeaseClient::new(channel.clone()).lease_revoke(revoke).await.unwrap();
+    if is_latest {
+        let head = cluster[0].node().first_in_queue(b"e").unwrap();
+        assert_eq!(head.record.key(), format!("e/{first:x}").as_bytes());
+        delete(&channel, &format!("e/{first:x}")).await;
+    }
     assert_eq!(leads().await, format!("e/{next:x}"));
 }
 

@@ -10,9 +10,7 @@ use holdfast_base::types::LeaseId;
 use holdfast_lock::leader::{self, WaitResult};
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_messages::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
-};
+use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
 use holdfast_messages::pb::holdfastpb::AcquireRequest;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
