@@ -163,5 +163,6 @@ async fn failed_attempts_leave_only_the_lease_of_their_record() {
     let record = &json(&["get", "job.once/1", "-w", "json"]).await["kvs"][0];
     let leases = &json(&["lease", "list", "-w", "json"]).await["leases"];
     assert_eq!(record["version"], 8, "each attempt has written a start and a result");
-    assert_eq!(*leases, serde_json::json!([{"id": record["lease"]}]));
+    let own = format!("{:016x}", record["lease"].as_i64().expect("it has a lease"));
+    assert_eq!(*leases, serde_json::json!([own]));
 }
