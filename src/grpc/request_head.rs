@@ -1,7 +1,7 @@
 //! What the head of a request must satisfy before any service receives it, on the ports for clients and members.
 //!
-//! gRPC is HTTP/2 and POST only. That also keeps out scripts in a browser, which can send any content type and
-//! any body over HTTP/1.1, past the checks of origins and hosts.
+//! gRPC is HTTP/2 and POST only. Requests with other content types pass, so each port must keep those away from its
+//! gRPC services: the generated servers look only at the path.
 
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 

@@ -250,14 +250,21 @@ pub fn unknown_path(path: &str, served: Option<&str>) -> Status {
     }
 }
 
+/// The text for all that is no member, on the peer port.
+pub const WRONG_PORT: &str =
+    "holdfast: this is a member's peer port; use its client port, usually 2379";
+
 /// The error for a call to `path` on the peer port. Members rely on UNIMPLEMENTED for the services of later releases.
 pub fn unknown_peer_path(path: &str) -> Status {
     if path.starts_with("/holdfast.peer.") {
         return Status::unimplemented("");
     }
-    Status::failed_precondition(
-        "holdfast: this is a member's peer port; use its client port, usually 2379",
-    )
+    Status::failed_precondition(WRONG_PORT)
+}
+
+/// A call of a web page that may not use this member, for this `reason`.
+pub fn foreign_site(reason: &str) -> Status {
+    Status::permission_denied(reason.trim_end())
 }
 
 /// A path under `/v3/` without a method.

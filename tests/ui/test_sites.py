@@ -83,11 +83,22 @@ def test_a_site_whose_name_leads_to_the_member_is_refused(tab: Page, cluster: Cl
     ]:
         for headers in (JSON, JSON | {"Holdfast-Page": "true"}):
             assert post(tab, path, body, headers=headers).startswith("403 "), path
-    assert tab.evaluate(FETCH, ["/metrics", {"referrerPolicy": "no-referrer"}]).startswith("403 ")
+    disguise = {"User-Agent": "Prometheus/3", "Accept-Language": "", "Sec-Fetch-Mode": "cors"}
+    for headers in ({}, disguise):
+        options = {"referrerPolicy": "no-referrer", "headers": headers}
+        assert tab.evaluate(FETCH, ["/metrics", options]).startswith("403 ")
     assert has_key(cluster)
 
     tab.goto(f"{rebound}/")
     expect(tab.get_by_role("alert")).to_contain_text("name that origin in --cors")
+
+
+def test_a_site_whose_name_leads_to_the_peer_port_is_refused(tab: Page, cluster: Cluster) -> None:
+    (url,) = cluster.call("v3/cluster/member/list")["members"][0]["peerURLs"]
+    tab.goto(f"http://site.test:{urlsplit(url).port}/")
+    for kind, status in {"text/plain": "403 ", "application/grpc": "505 "}.items():
+        path = "/holdfast.peer.v1.Introduction/Introduce"
+        assert post(tab, path, "\0" * 5, headers={"Content-Type": kind}).startswith(status)
 
 
 def test_the_operator_can_allow_a_site_and_a_name(tab: Page, site: str) -> None:

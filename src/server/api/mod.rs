@@ -133,7 +133,7 @@ impl Api {
     pub fn all_services(&self) -> Dispatch {
         let services = Arc::new(ClientServices::new(self));
         let http = self.http(&services);
-        Dispatch { services, http }
+        Dispatch { services: self.options.sites.restrict_grpc(services), http }
     }
 
     /// The same services for separate ports: gRPC, and plain HTTP.
@@ -141,7 +141,7 @@ impl Api {
         let services = Arc::new(ClientServices::new(self));
         let http = self.http(&services);
         let not_found = unread_body::discard(Router::new().fallback(holdfast_grpc::gate::unknown));
-        (Dispatch { services, http: not_found }, http)
+        (Dispatch { services: self.options.sites.restrict_grpc(services), http: not_found }, http)
     }
 
     fn http(&self, services: &Arc<ClientServices>) -> Router {

@@ -1,12 +1,20 @@
 //! The services for other members, and the checks in front of them.
 
 use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::response::IntoResponse;
+use futures::{FutureExt, future};
+use http::StatusCode;
+use http::header::ORIGIN;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
+use tower::Service;
 use tower::util::MapRequestLayer;
 
 use crate::tls::ServerTls;
 use holdfast_grpc::connection::Connection;
+use holdfast_grpc::request_head::is_grpc;
 use holdfast_grpc::status;
 use holdfast_lock::peer_service::QueueService;
 use holdfast_lock::services::session::ForwardedSessions;
@@ -63,7 +71,21 @@ pub fn peer_routes(member: &RunningMember, tls: Option<&ServerTls>) -> Routes {
         status::unknown_peer_path(uri.path()).into_http::<axum::body::Body>()
     };
     let router = routes.into_axum_router().fallback(unknown);
-    Routes::from(with_ping_examination(router, member, tls))
+    Routes::from(only_for_members(with_ping_examination(router, member, tls)))
+}
+
+/// Refuses all but gRPC, and also the gRPC of a web page, which can arrive with TLS or through a proxy. A browser adds
+/// `Origin` to each POST, and a member never does.
+fn only_for_members(router: axum::Router) -> axum::Router {
+    router.layer(tower::layer::layer_fn(|service: axum::routing::Route| {
+        tower::service_fn(move |request: Request| {
+            if is_grpc(request.headers()) && !request.headers().contains_key(ORIGIN) {
+                return service.clone().call(request).left_future();
+            }
+            let refusal = (StatusCode::FORBIDDEN, format!("{}\n", status::WRONG_PORT));
+            future::ok(refusal.into_response()).right_future()
+        })
+    }))
 }
 
 fn guarded<S>(
@@ -83,7 +105,7 @@ fn with_ping_examination(
     let node = member.node.clone();
     let is_plain = tls.is_none();
     let verifies_callers = tls.is_some_and(|tls| tls.trusted_ca.is_some());
-    router.layer(MapRequestLayer::new(move |request: axum::extract::Request| {
+    router.layer(MapRequestLayer::new(move |request: Request| {
         if request.uri().path() == PING_PATH {
             // A member can have a plain listener beside the secure one.
             let is_secure = Connection::from_extensions(request.extensions()).is_secure;

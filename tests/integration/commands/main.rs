@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod accounts;
+mod browsers;
 mod commits;
 mod conventions;
 mod demo;

@@ -128,7 +128,7 @@ async fn all_routes_refuse_foreign_origins_and_unknown_names_unless_they_are_all
             (plain, "10.0.0.1:1", browser, 200, None),
             // Programs.
             (plain, "here:1", "User-Agent: Mozilla/5.0 PowerShell/7.4", 200, None),
-            (plain, "here:1", "User-Agent: node\r\nAccept-Language: *", 200, None),
+            (plain, "here:1", "Sec-Fetch-Mode: cors\r\nAccept-Language: *", 200, None),
             // Behind proxies that remove TLS, or change the host.
             (plain, "here", "Origin: https://here", 200, None),
             (plain, "pool", "Origin: https://here\r\nSec-Fetch-Site: same-origin", 200, None),

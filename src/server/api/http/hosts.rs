@@ -33,7 +33,7 @@ fn refusal(host: &str) -> Response {
 }
 
 /// The host and port to which the request was sent. Empty if it has none.
-pub(super) fn authority(request: &Request) -> &str {
+pub(super) fn authority<B>(request: &Request<B>) -> &str {
     let header = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     let authority = request.uri().authority().map(|authority| authority.as_str());
     header.or(authority).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! Keeps the scripts of web sites away from a member, on all its HTTP routes. A site has two ways in:
+//! Keeps the scripts of web sites away from a member, on all its HTTP routes and gRPC services. A site has two ways in:
 //!
 //! - It calls the member's address. CORS alone would only hide the response, and the request would still take effect.
 //!   Browsers name the site in `Origin`, so a foreign one is refused.
@@ -16,11 +16,16 @@ use axum::middleware::{self, Next};
 use axum::response::IntoResponse;
 use http::header::{ACCEPT_LANGUAGE, CACHE_CONTROL, ORIGIN, USER_AGENT, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Method, StatusCode};
+use tonic::body::Body;
 use url::{Host, Url};
 
 use super::cors::{self, Origins};
 use super::hosts::authority;
 use holdfast_grpc::connection::Connection;
+use holdfast_grpc::dispatch::Services;
+use holdfast_grpc::gate::GateFuture;
+use holdfast_grpc::request_head::is_grpc;
+use holdfast_grpc::status;
 
 /// Browsers send it only with TLS and to their own machine, and no script can set it.
 const RELATION: &str = "sec-fetch-site";
@@ -67,7 +72,12 @@ impl Sites {
         cors::allow(self.cors.clone(), routes).layer(middleware::from_fn(check))
     }
 
-    fn refusal(&self, request: &Request) -> Option<String> {
+    /// The same restriction for gRPC, which a page can send with TLS, or through a proxy that converts to HTTP/2.
+    pub fn restrict_grpc(&self, services: Arc<impl Services>) -> Arc<dyn Services> {
+        Arc::new(Restricted { sites: self.clone(), services })
+    }
+
+    fn refusal<B>(&self, request: &Request<B>) -> Option<String> {
         let Origins::Listed(listed) = &self.cors else { return None };
         if is_for_public_file(request) {
             return None;
@@ -87,7 +97,9 @@ impl Sites {
         // `Origin` has the name that the browser used, even if a proxy has changed `Host`.
         let page = match headers.get(ORIGIN) {
             Some(origin) => String::from_utf8_lossy(origin.as_bytes()).into_owned(),
-            None if is_of_browser(request) => format!("http://{}", authority(request)),
+            None if is_of_browser(request) && !is_probe(request) => {
+                format!("http://{}", authority(request))
+            }
             None => return None,
         };
         let is_safe =
@@ -110,27 +122,54 @@ impl Sites {
     }
 }
 
+struct Restricted<S> {
+    sites: Sites,
+    services: Arc<S>,
+}
+
+impl<S: Services> Services for Restricted<S> {
+    fn call(&self, name: &str, request: Request<Body>) -> Result<GateFuture, Box<Request<Body>>> {
+        // gRPC is POST, to which a browser always adds `Origin`. Other requests go on to the routes.
+        if request.headers().contains_key(ORIGIN)
+            && is_grpc(request.headers())
+            && let Some(text) = self.sites.refusal(&request)
+        {
+            return Ok(GateFuture::Refused(Some(status::foreign_site(&text).into_http())));
+        }
+        self.services.call(name, request)
+    }
+}
+
 /// The files of the web UI, and the redirects to them, contain no data. The page can then show why its calls are refused.
-fn is_for_public_file(request: &Request) -> bool {
+fn is_for_public_file<B>(request: &Request<B>) -> bool {
     let path = request.uri().path();
     request.method() == Method::GET && (["/", "/ui"].contains(&path) || path.starts_with("/ui/"))
 }
 
 /// Recognizes a call of the web UI behind a proxy that changes `Host`. If the browser does not state the relation of the
 /// sites, a header shows it, for which another site would need a preflight.
-fn is_of_page(request: &Request) -> bool {
+fn is_of_page<B>(request: &Request<B>) -> bool {
     match request.headers().get(RELATION) {
         Some(relation) => relation == "same-origin",
         None => request.headers().contains_key("holdfast-page"),
     }
 }
 
-/// A browser omits `Origin` when a page reads its own site with GET, as it could read the metrics. Either header alone is
-/// also sent by programs, such as PowerShell and Node.
-fn is_of_browser(request: &Request) -> bool {
-    let agent = request.headers().get(USER_AGENT);
-    agent.is_some_and(|it| it.as_bytes().starts_with(b"Mozilla/"))
-        && request.headers().contains_key(ACCEPT_LANGUAGE)
+/// Some monitors imitate a browser, and a probe reveals no data.
+fn is_probe<B>(request: &Request<B>) -> bool {
+    matches!(request.uri().path().split('/').nth(1), Some("health" | "livez" | "readyz"))
+}
+
+/// A browser omits `Origin` when a page reads its own site with GET. It always sends `Accept-Language`, as do a few
+/// programs.
+///
+/// A page can replace `User-Agent`, so that header does not protect the metrics, the only data that GET returns. There,
+/// Node's `fetch` proves itself by `Sec-Fetch-Mode`, which a page can set as little as [`RELATION`].
+fn is_of_browser<B>(request: &Request<B>) -> bool {
+    let headers = request.headers();
+    headers.contains_key(ACCEPT_LANGUAGE)
+        && (headers.get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"Mozilla/"))
+            || request.uri().path() == "/metrics" && !headers.contains_key("sec-fetch-mode"))
 }
 
 /// Whether `origin` is the site to which the request was sent. A proxy may have removed TLS on the way.
