@@ -306,15 +306,22 @@ impl Polled {
 
     /// Ends the session after `keep`, unless a later attempt has taken it over. If this member stops earlier, the place
     /// stays for the caller's next poll, or until its lease ends.
+    ///
+    /// No poll can succeed without a leader, so `keep` begins again after an outage.
     async fn close_after(&self, keep: Duration, epoch: u64) {
-        let due = Instant::now() + keep;
+        let mut due = Instant::now() + keep;
+        let mut has_leader = self.node.replica.has_leader();
         let mut stopping = self.node.replica.stopping();
         let changes = self.node.changed_requests(self.lease);
-        while self.check_epoch(epoch).is_ok() && Instant::now() < due {
+        while self.check_epoch(epoch).is_ok() && !keep.is_zero() {
+            let is_led = *has_leader.borrow_and_update();
             tokio::select! {
                 biased;
                 () = changes.session_changed() => {}
-                () = sleep_until(due) => {}
+                Ok(()) = has_leader.changed() => if !is_led {
+                    due = Instant::now() + keep;
+                },
+                () = sleep_until(due), if is_led => break,
                 () = until_true(&mut stopping) => return,
             }
         }
