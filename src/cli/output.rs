@@ -41,6 +41,24 @@ impl OutputOptions {
     }
 }
 
+// The output options of a command that prints one value. Scripts capture it, and set [`VARIABLE`] for other commands.
+#[derive(Debug, Clone, Args)]
+pub struct ValueOutput {
+    /// Output format [default: only the value]
+    #[arg(short, long, value_enum, value_name = "FORMAT")]
+    write_out: Option<Format>,
+
+    /// The same as --write-out json
+    #[arg(long, conflicts_with = "write_out")]
+    json: bool,
+}
+
+impl ValueOutput {
+    pub fn is_json(&self) -> bool {
+        self.json || self.write_out == Some(Format::Json)
+    }
+}
+
 /// Prints the result of a check, which may repeat settings, without the secrets in them. A closed output is not an
 /// error, because the exit code contains the result.
 pub fn print_report(text: &str) {

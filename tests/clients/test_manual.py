@@ -153,7 +153,8 @@ def test_commands(single: Cluster, tmp_path: Path, page: str, shown: str) -> Non
     # test_remote_work.py runs the block that needs other servers.
     found = blocks("sh", ROOT / f"docs/guide/{page}.md")
     script = "".join(it for it in found if " -- docker run " not in it)
-    assert shown in run(single, tmp_path, "bash", "-euc", script, HOST=single.endpoints[0])
+    variables = {"HOST": single.endpoints[0], "RUN_ID": "42"}
+    assert shown in run(single, tmp_path, "bash", "-euc", script, **variables)
 
 
 def test_the_first_call_of_a_job_reports(single: Cluster, tmp_path: Path) -> None:

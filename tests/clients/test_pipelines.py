@@ -1,4 +1,4 @@
-"""Locks by handle, with the manual's lines, and `--env-file`. The cluster is a secure one."""
+"""Locks by handle and id, and `--env-file`. The cluster is a secure one."""
 
 import json
 import re
@@ -49,9 +49,10 @@ def result(process: Process) -> tuple[int, str]:
     return process.wait(PATIENCE.get()), process.stdout.read().strip()
 
 
-def test_the_lock_lasts_from_step_to_step(secure: Cluster) -> None:
-    first, renew, release = lines_with("locks acquire", "shell").splitlines()
-    first = first.replace(" deploy ", f" {NAME} ")
+def test_a_handle_lasts_from_step_to_step(secure: Cluster) -> None:
+    first = f'handle=$({PROGRAM} {ACQUIRE} --owner "pipeline 42")'
+    renew = f'token=$({PROGRAM} locks renew --handle "$handle")'
+    release = f'{PROGRAM} locks release --handle "$handle"'
     _, handle = result(secure.spawn("bash", "-ec", f'{first}; echo "$handle"'))
     assert "held by pipeline 42" in says(secure, f"{ACQUIRE} --try", 75)
     assert "held by pipeline 42" in says(secure, f"{ACQUIRE} --wait 1s", 75)
@@ -85,7 +86,7 @@ def test_a_waiter_keeps_its_turn_when_its_member_is_killed(secure: Cluster) -> N
 
 
 def test_a_waiter_outlasts_a_restart_of_all_members(secure: Cluster) -> None:
-    handle, waiter = acquire(secure), queue(secure)
+    handle, waiter, with_id = acquire(secure), queue(secure), queue(secure, "--id 1")
     for do in ("kill", "spawn"):
         for member in range(MEMBERS):
             secure.do(do, member=member)
@@ -93,6 +94,8 @@ def test_a_waiter_outlasts_a_restart_of_all_members(secure: Cluster) -> None:
     code, handle = result(waiter)
     assert code == 0
     says(secure, f"locks release --handle {handle}")
+    assert result(with_id)[0] == 0
+    says(secure, f"locks release {NAME} --id 1")
     assert not secure.places(NAME)
 
 

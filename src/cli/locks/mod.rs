@@ -54,9 +54,10 @@ Examples:
   holdfast locks show deploy      one lock, with its holders and waiters
   holdfast locks history deploy   who has held it, and how that ended
   holdfast locks release deploy --token 52 --reason 'host is gone'
-  holdfast locks acquire deploy --ttl 30m   take it for several steps of a pipeline";
+  holdfast locks acquire deploy --id 42 --ttl 30m   take it for several steps of a pipeline";
 
-const RELEASE_USAGE: &str = "holdfast locks release --handle <HANDLE> [OPTIONS]
+const RELEASE_USAGE: &str = "holdfast locks release <NAME> --id <ID> [OPTIONS]
+       holdfast locks release --handle <HANDLE> [OPTIONS]
        holdfast locks release <NAME> --token <TOKEN> --reason <REASON> [OPTIONS]";
 
 #[derive(Debug, Clone, Subcommand)]
@@ -94,13 +95,16 @@ enum Action {
         #[command(flatten)]
         common: CommonOptions,
     },
-    /// Wait for a lock, print its handle and exit. The lock stays until it is released or --ttl has passed
+    /// Wait for a lock, and exit with it. The lock stays until it is released or --ttl has passed
     Acquire(handle::AcquireOptions),
-    /// Extend the lock of a handle by its --ttl, and print its fencing token
+    /// Extend the lock of an id or a handle by its --ttl, and print its fencing token
     Renew(handle::RenewOptions),
-    /// Release your own lock by its handle, or remove any holder or waiter by force. That holder may still be working
+    /// Release your own lock by its id or handle, or remove any holder or waiter by force. That holder may still be working
     #[command(override_usage = RELEASE_USAGE)]
     Release {
+        /// The id that `locks acquire` had. Ends all its holds and waits at this lock, and exits with 0 even if there are none
+        #[arg(long, conflicts_with_all = ["handle", "token", "reason", "by"])]
+        id: Option<handle::PipelineId>,
         /// The handle that `locks acquire` printed. The exit code is 74 if the lock was lost or released before
         #[arg(long, conflicts_with_all = ["name", "token", "reason", "by"])]
         handle: Option<String>,
@@ -108,10 +112,10 @@ enum Action {
         #[arg(required_unless_present = "handle")]
         name: Option<String>,
         /// Token of the holder or waiter, as `locks show` prints it. No other client is affected
-        #[arg(long, required_unless_present = "handle")]
+        #[arg(long, required_unless_present_any = ["handle", "id"])]
         token: Option<i64>,
         /// Reason, which is recorded and sent to that client
-        #[arg(long, required_unless_present = "handle")]
+        #[arg(long, required_unless_present_any = ["handle", "id"])]
         reason: Option<String>,
         /// Name of the person or program that releases the lock, also recorded [default: HOST:PID]
         #[arg(long)]
@@ -241,6 +245,9 @@ async fn run_action(action: Action) -> Result<ExitCode, LocksError> {
         Action::Release { handle: Some(handle), common, .. } => {
             return Ok(handle::release(&handle, &common.cluster).await);
         }
+        Action::Release { name: Some(name), id: Some(id), common, .. } => {
+            return Ok(handle::release_all(&name, &id, &common.cluster).await);
+        }
         Action::Release {
             name: Some(name),
             token: Some(token),
@@ -253,7 +260,9 @@ async fn run_action(action: Action) -> Result<ExitCode, LocksError> {
             let by = by.unwrap_or_else(default_owner);
             release(&mut endpoints, &name, token, reason, by, &common).await
         }
-        Action::Release { .. } => unreachable!("the flags require a handle, or all of the others"),
+        Action::Release { .. } => {
+            unreachable!("the flags require a handle, an id, or all of the others")
+        }
     };
     done.map(|()| ExitCode::SUCCESS)
 }
@@ -458,6 +467,17 @@ mod tests {
         assert!(parse(&["release", "a", "--token", "5"]).is_err());
         assert!(parse(&["release", "--handle", "h"]).is_ok());
         assert!(parse(&["release", "a", "--handle", "h"]).is_err());
+    }
+
+    #[test]
+    fn an_id_needs_the_name_and_excludes_a_handle() {
+        for verb in ["renew", "release"] {
+            assert!(parse(&[verb, "a", "--id", "1"]).is_ok());
+            assert!(parse(&[verb, "a"]).is_err());
+            assert!(parse(&[verb, "--id", "1"]).is_err());
+            assert!(parse(&[verb, "--id", "1", "--handle", "h"]).is_err());
+        }
+        assert!(parse(&["release", "a", "--id", "1", "--token", "5"]).is_err());
     }
 
     #[test]

@@ -32,6 +32,7 @@ use crate::once::Recorded;
 use crate::polled::{self, Acquired, Hold, Login, Pacing, Polled};
 use crate::returning;
 use holdfast_base::metrics::Page;
+use holdfast_base::types::LeaseId;
 use holdfast_fairness::budget::CallKind;
 use holdfast_grpc::callers;
 use holdfast_grpc::connection::Connection;
@@ -60,6 +61,15 @@ struct Call {
     headers: MetadataMap,
     connection: Connection,
     arrived_at: Instant,
+}
+
+/// The handle that `user` receives if the acquisition with this `body` is granted in the queue entry with `lease` and
+/// `token`. `None` if that entry belongs to another request.
+pub fn handle_of(user: Option<&str>, body: &Value, lease: LeaseId, token: i64) -> Option<String> {
+    let fields = Fields::parse(body.to_string().as_bytes()).ok()?;
+    let (wish, request_id) = fields.into_wish(String::new()).ok()?;
+    let handle = Handle { secret: handle::secret_of(user, &request_id?, &wish), token, run: None };
+    (handle.lease() == lease).then(|| handle.to_string())
 }
 
 pub fn routes(locks: &Arc<Locks>) -> Router {

@@ -43,7 +43,7 @@ use super::session::{self, MovableStreams, Uplink};
 use crate::services::status::{from_enter_failure, from_watch_failure};
 
 /// The maximum length of a label and of other texts that a client stores.
-pub(crate) const MAX_TEXT_BYTES: usize = 256;
+pub const MAX_TEXT_BYTES: usize = 256;
 /// The maximum TTL of any lease.
 pub const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 /// The default number of locks in one response of List.

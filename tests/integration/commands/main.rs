@@ -16,6 +16,7 @@ mod machines;
 mod modes;
 mod once;
 mod outages;
+mod pipelines;
 #[cfg(target_os = "linux")]
 mod reap;
 mod restores;

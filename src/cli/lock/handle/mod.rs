@@ -1,18 +1,22 @@
-//! `locks acquire`, `locks renew` and `locks release --handle`: a lock that outlives the command, as a pipeline needs.
+//! `locks acquire`, `locks renew` and `locks release`: a lock that outlives the command, as a pipeline needs.
 //!
 //! These are clients of the locks over HTTP. A waiter polls with one `request_id`, so it finds its queue entry at any
-//! member. Unless `acquire` has printed the handle, it cancels that request before it exits.
+//! member. Unless `acquire` has printed its grant, it cancels that request before it exits. Later steps name the request by
+//! its handle, or by the [`id`] of their pipeline.
 
 mod calls;
+mod id;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use self::calls::{Reply, post, reach};
+use self::id::Continuity;
+pub use self::id::PipelineId;
 use super::options::{ShareOptions, whole_ttl};
 use super::{EXIT_LOST, EXIT_NOT_ACQUIRED, EXIT_USAGE, default_owner, failed, signal_code};
 use crate::cli::client::ClientError;
@@ -20,7 +24,7 @@ use crate::cli::client::endpoints::Endpoints;
 use crate::cli::cluster::ClusterOptions;
 use crate::cli::job::Signals;
 use crate::cli::locks::waiting;
-use crate::cli::output::{OutputOptions, json_line, write_out};
+use crate::cli::output::{ValueOutput, json_line, write_out};
 use crate::cli::{duration, notice};
 
 /// The longest poll. The waiter notices a frozen member only after one.
@@ -30,9 +34,11 @@ const KEEP: Duration = Duration::from_secs(5);
 
 const HELP: &str = "\
 Example:
-  handle=$(holdfast locks acquire deploy --ttl 30m)   in the first step of a pipeline
-  holdfast locks renew --handle \"$handle\"             before each step that needs the lock
-  holdfast locks release --handle \"$handle\"           in a last step that always runs
+  holdfast locks acquire deploy --id \"$RUN_ID\" --ttl 30m   in the first step of a pipeline
+  holdfast locks renew deploy --id \"$RUN_ID\"               before each step that needs the lock
+  holdfast locks release deploy --id \"$RUN_ID\"             in a last step that always runs
+
+Without --id, acquire prints a handle, which renew and release need as --handle.
 
 Nothing renews the lock between these commands, and nothing stops your work if it is lost.
 For a single step, use holdfast lock, which does both.
@@ -46,6 +52,11 @@ Exit codes: 0 done, 74 the lock was lost or released before, 75 not acquired,
 pub struct AcquireOptions {
     /// Name of the lock
     name: String,
+
+    /// Id of this run of the pipeline, by which the same user can renew, release and end the wait. Prints the fencing
+    /// token in place of a handle
+    #[arg(long)]
+    id: Option<PipelineId>,
 
     /// Time without a renewal after which the lock is free, as in 30m. It must exceed your longest step
     #[arg(long, value_name = "DURATION", value_parser = whole_ttl)]
@@ -67,7 +78,7 @@ pub struct AcquireOptions {
     owner: Option<String>,
 
     #[command(flatten)]
-    output: OutputOptions,
+    output: ValueOutput,
 
     #[command(flatten)]
     cluster: ClusterOptions,
@@ -75,14 +86,22 @@ pub struct AcquireOptions {
 
 /// The command line of `locks renew`.
 #[derive(Debug, Clone, Args)]
-#[command(after_help = HELP)]
+#[command(after_help = HELP, group = ArgGroup::new("hold").args(["id", "handle"]).required(true))]
 pub struct RenewOptions {
+    /// Name of the lock, with --id
+    #[arg(conflicts_with = "handle")]
+    name: Option<String>,
+
+    /// The id that `locks acquire` had
+    #[arg(long, requires = "name")]
+    id: Option<PipelineId>,
+
     /// The handle that `locks acquire` printed
     #[arg(long)]
-    handle: String,
+    handle: Option<String>,
 
     #[command(flatten)]
-    output: OutputOptions,
+    output: ValueOutput,
 
     #[command(flatten)]
     cluster: ClusterOptions,
@@ -104,7 +123,7 @@ fn open(cluster: &ClusterOptions) -> Result<Endpoints, Failed> {
 }
 
 /// Prints the grant, or its `field` alone.
-fn print(grant: &Value, field: &str, output: &OutputOptions) -> Result<(), Failed> {
+fn print(grant: &Value, field: &str, output: &ValueOutput) -> Result<(), Failed> {
     let line = match &grant[field] {
         _ if output.is_json() => json_line(grant),
         Value::String(text) => format!("{text}\n"),
@@ -120,6 +139,12 @@ pub async fn acquire(options: AcquireOptions) -> ExitCode {
 
 async fn acquire_or_cancel(options: &AcquireOptions) -> Result<(), Failed> {
     let mode = options.share.mode().map_err(|reason| failed(reason, EXIT_USAGE))?;
+    let (owner, ttl_seconds) =
+        (options.owner.clone().unwrap_or_else(default_owner), options.ttl.as_secs());
+    let (request_id, owner, printed) = match &options.id {
+        Some(id) => (id.request_id(), id::tagged(&owner, ttl_seconds)?, "token"),
+        None => (new_request_id(), owner, "handle"),
+    };
     let mut endpoints = open(&options.cluster)?;
     let mut signals = Signals::new(Duration::ZERO).map_err(|error| failed(error, 1))?;
     let wait = if options.only_try { Some(Duration::ZERO) } else { options.wait };
@@ -133,22 +158,17 @@ async fn acquire_or_cancel(options: &AcquireOptions) -> Result<(), Failed> {
         reached = reach(&mut endpoints, patience) => reached.map_err(report)?,
     }
 
-    let (owner, (weight, limit)) =
-        (options.owner.clone().unwrap_or_else(default_owner), mode.share());
-    let request = json!({
-        "name": options.name, "ttl_seconds": options.ttl.as_secs(), "owner": owner,
-        "weight": weight, "limit": limit, "request_id": new_request_id(),
-    });
+    let request = terms(&options.name, ttl_seconds, &owner, mode.share(), &request_id);
     let (names, observer) = ([options.name.clone()], endpoints.clone());
     let granted = tokio::select! {
         biased;
         signal = signals.next_ending() => Err(signal_code(signal)),
-        granted = poll(&mut endpoints, &request, deadline, options) => granted,
+        granted = poll(&mut endpoints, &request, &owner, deadline, options) => granted,
         never = waiting::show(observer, &names, &owner) => match never {},
     };
     let done = match (granted, signals.last_ending().await) {
         (Ok(_), Some(signal)) => Err(signal_code(signal)),
-        (granted, _) => granted.and_then(|grant| print(&grant, "handle", &options.output)),
+        (granted, _) => granted.and_then(|grant| print(&grant, printed, &options.output)),
     };
     if done.is_err() {
         let limit = endpoints.time_limit();
@@ -163,6 +183,14 @@ async fn acquire_or_cancel(options: &AcquireOptions) -> Result<(), Failed> {
     done
 }
 
+/// The fields that identify a request.
+fn terms(name: &str, ttl_seconds: u64, owner: &str, share: (u32, u32), request_id: &str) -> Value {
+    json!({
+        "name": name, "ttl_seconds": ttl_seconds, "owner": owner,
+        "weight": share.0, "limit": share.1, "request_id": request_id,
+    })
+}
+
 #[allow(clippy::disallowed_methods, reason = "commands are not simulated")]
 fn new_request_id() -> String {
     format!("{:032x}", rand::random::<u128>())
@@ -172,6 +200,7 @@ fn new_request_id() -> String {
 async fn poll(
     endpoints: &mut Endpoints,
     request: &Value,
+    owner: &str,
     deadline: Option<Instant>,
     options: &AcquireOptions,
 ) -> Result<Value, Failed> {
@@ -179,7 +208,7 @@ async fn poll(
     let left = || deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
     // The lease must outlast a poll at a frozen member.
     let longest = MAX_POLL.min(*ttl / 3);
-    let fields = || {
+    let fields = |longest: Duration| {
         let (mut fields, left) = (request.clone(), left());
         fields["wait_seconds"] = longest.min(left).as_secs_f64().into();
         if !left.is_zero() {
@@ -187,10 +216,18 @@ async fn poll(
         }
         fields
     };
+    let mut continuity = options.id.as_ref().map(|_| Continuity::new(name, owner));
     let mut is_outage_reported = false;
     loop {
-        let limit = endpoints.time_limit();
-        match post(endpoints, "acquire", fields, longest.min(left()), limit).await {
+        let send = async |endpoints: &mut Endpoints, longest: Duration| {
+            let limit = endpoints.time_limit();
+            post(endpoints, "acquire", || fields(longest), longest.min(left()), limit).await
+        };
+        let reply = match &mut continuity {
+            Some(continuity) => continuity.poll(endpoints, longest, send).await,
+            None => send(endpoints, longest).await,
+        };
+        match reply {
             Ok(Reply::Done(grant)) => return Ok(grant),
             Ok(Reply::Busy(_)) if !left().is_zero() => is_outage_reported = false,
             Ok(Reply::Busy(queue)) => {
@@ -223,9 +260,22 @@ fn queue_text(queue: &Value) -> String {
 }
 
 /// Runs the subcommand `locks renew`.
-pub async fn renew(RenewOptions { handle, output, cluster }: RenewOptions) -> ExitCode {
-    let renewed = async { print(&confirm(&mut open(&cluster)?, &handle).await?, "token", &output) };
+pub async fn renew(RenewOptions { name, id, handle, output, cluster }: RenewOptions) -> ExitCode {
+    let renewed = async {
+        let mut endpoints = open(&cluster)?;
+        let grant = match (handle, name.zip(id)) {
+            (Some(handle), _) => confirm(&mut endpoints, &handle).await?,
+            (None, Some((name, id))) => id.renew(&mut endpoints, &name).await?,
+            (None, None) => unreachable!("the flags require a handle, or a name and an id"),
+        };
+        print(&grant, "token", &output)
+    };
     exit_code(renewed.await)
+}
+
+/// Runs the subcommand `locks release --id`.
+pub async fn release_all(name: &str, id: &PipelineId, cluster: &ClusterOptions) -> ExitCode {
+    exit_code(async { id.release(&mut open(cluster)?, name).await }.await)
 }
 
 /// Runs the subcommand `locks release --handle`.
