@@ -4,6 +4,7 @@
 mod history;
 
 mod pages;
+mod readable;
 pub mod runs;
 mod table;
 pub mod transfer;

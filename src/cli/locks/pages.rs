@@ -1,35 +1,38 @@
 //! Lists locks page by page, so that a listing of any length needs the memory of one page.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use tonic::Code;
 
+use super::readable::{self, Part};
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
 use crate::cli::notice;
-use holdfast_messages::pb::holdfastpb::survey_request::Order;
-use holdfast_messages::pb::holdfastpb::{
-    ListRequest, ListResponse, Lock, RightsResponse, SurveyRequest, SurveyResponse,
-};
+use holdfast_messages::pb::holdfastpb::{GetRequest, GetResponse, ListRequest, ListResponse, Lock};
 
 /// The most that a member returns.
-const LOCKS_PER_PAGE: i64 = 1_000;
+const LOCKS_PER_PAGE: usize = 1_000;
 
 /// The locks whose names begin with a prefix.
 pub struct Pages {
-    prefix: String,
-    /// Where the next page begins. `None` after the last one.
-    after: Option<Bytes>,
-    /// Whether the user may read only parts of the prefix.
-    is_partial: bool,
+    /// What remains to be listed, in the order of names.
+    parts: VecDeque<Part>,
+    /// Where the next page begins in the first part.
+    after: Bytes,
+    /// The prefix, until the first page has shown whether the user may read all of it.
+    unchecked: Option<Bytes>,
 }
 
 impl Pages {
     pub fn new(prefix: String) -> Pages {
-        Pages { prefix, after: Some(Bytes::new()), is_partial: false }
+        let prefix = Bytes::from(prefix);
+        let parts = [Part::Prefix(prefix.clone())].into();
+        Pages { parts, after: Bytes::new(), unchecked: Some(prefix) }
     }
 
     pub fn is_complete(&self) -> bool {
-        self.after.is_none()
+        self.parts.is_empty()
     }
 
     /// There is at least one page, and any may be empty. Prints a note if only a part of the locks is listed.
@@ -37,52 +40,47 @@ impl Pages {
         &mut self,
         endpoints: &mut Endpoints,
     ) -> Result<Option<Vec<Lock>>, ClientError> {
-        let Some(after) = self.after.take() else { return Ok(None) };
-        let (locks, next) = match self.read(endpoints, &after).await {
-            Err(ClientError::Refused(denied))
-                if after.is_empty() && denied.code() == Code::PermissionDenied =>
-            {
-                if !self.has_readable_part(endpoints).await {
-                    return Err(ClientError::Refused(denied));
-                }
-                notice::print("only the locks that your roles may read are listed");
-                self.is_partial = true;
-                self.read(endpoints, &after).await?
-            }
-            page => page?,
-        };
-        self.after = Some(next).filter(|next| !next.is_empty());
-        Ok(Some(locks))
-    }
-
-    /// One page, and where the next one begins.
-    async fn read(
-        &self,
-        endpoints: &mut Endpoints,
-        after: &Bytes,
-    ) -> Result<(Vec<Lock>, Bytes), ClientError> {
-        let prefix = Bytes::from(self.prefix.clone());
-        if self.is_partial {
-            let request = SurveyRequest {
-                prefix,
-                order: Order::Name.into(),
-                limit: u32::MAX,
-                after: after.clone(),
-                ..SurveyRequest::default()
-            };
-            let page: SurveyResponse =
-                endpoints.call("/holdfast.v1.Inspector/Survey", request).await?;
-            return Ok((page.locks, page.next));
+        if self.is_complete() {
+            return Ok(None);
         }
-        let request = ListRequest { prefix, limit: LOCKS_PER_PAGE, after: after.clone() };
-        let page: ListResponse = endpoints.call("/holdfast.v1.Locks/List", request).await?;
-        Ok((page.locks, page.next))
+        match (self.read(endpoints).await, self.unchecked.take()) {
+            (Err(ClientError::Refused(denied)), Some(prefix))
+                if denied.code() == Code::PermissionDenied =>
+            {
+                let parts = readable::parts(endpoints, &prefix).await?;
+                self.parts = parts.ok_or(ClientError::Refused(denied))?.into();
+                notice::print("only the locks that your roles may read are listed");
+                self.read(endpoints).await.map(Some)
+            }
+            (page, _) => page.map(Some),
+        }
     }
 
-    async fn has_readable_part(&self, endpoints: &mut Endpoints) -> bool {
-        let rights = endpoints.call::<RightsResponse>("/holdfast.v1.Inspector/Rights", ());
-        let prefix = self.prefix.as_bytes();
-        rights.await.is_ok_and(|it| it.readable.iter().any(|span| span.key.starts_with(prefix)))
+    /// One page. Short parts share it, so that their rows are aligned.
+    async fn read(&mut self, endpoints: &mut Endpoints) -> Result<Vec<Lock>, ClientError> {
+        let mut locks = Vec::new();
+        while let Some(part) = self.parts.front().filter(|_| locks.len() < LOCKS_PER_PAGE) {
+            match part.clone() {
+                Part::Name(name) => {
+                    let found: GetResponse =
+                        endpoints.call("/holdfast.v1.Locks/Get", GetRequest { name }).await?;
+                    locks.extend(found.lock.filter(|it| it.holding + it.waiting > 0));
+                }
+                Part::Prefix(prefix) => {
+                    let (limit, after) = (LOCKS_PER_PAGE as i64, self.after.clone());
+                    let request = ListRequest { prefix, limit, after };
+                    let page: ListResponse =
+                        endpoints.call("/holdfast.v1.Locks/List", request).await?;
+                    locks.extend(page.locks);
+                    self.after = page.next;
+                    if !self.after.is_empty() {
+                        break;
+                    }
+                }
+            }
+            self.parts.pop_front();
+        }
+        Ok(locks)
     }
 }
 

@@ -1,4 +1,4 @@
-//! No name or value that a client stores breaks a listing or reaches the terminal unescaped.
+//! A listing has each readable lock once. No name or value that a client stores breaks it, or reaches the terminal unescaped.
 
 use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
@@ -6,7 +6,9 @@ use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{AuthRoleAddRequest, LeaseGrantRequest, PutRequest};
 use tonic::transport::Channel;
 
-use crate::{code, member, run};
+use crate::browsers::metric;
+use crate::users::Shell;
+use crate::{code, member, member_with, run};
 
 const HOSTILE: &str = "a\n\x1b[31m\u{9B}\u{2028}\u{202E}b";
 
@@ -75,4 +77,37 @@ async fn a_listing_of_several_pages_has_one_header_and_each_lock_once() {
             "{table}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_team_lists_exactly_the_locks_that_it_may_read_and_surveys_nothing() {
+    let (_cluster, at) = member_with(&["--bcrypt-cost=4"]).await;
+    let many = Vec::from_iter((0..1_001).map(|number| format!("red/{number:04}")));
+    let mut readable = Vec::from_iter(many.iter().map(String::as_str));
+    readable.extend(["red", "red-2", "red-2/a", "m5", "m7/x", "n", "o/a", "t1", "t2/a", "z"]);
+    let others = ["blue", "m", "m4", "o", "o/b", "one", "re", "red-1", "reds", "t3", "y"];
+    hold(&at, &[&readable[..], &others].concat()).await;
+    let shell = Shell::new(at.clone());
+    for line in ["user add root:pw", "user add red:pw --prefix red/", "put unused/key value"] {
+        shell.out(line).await;
+    }
+    let prefixes = ["red-2/", "t1", "t2", "unused/"].map(|it| format!("{it} --prefix"));
+    for range in prefixes.iter().map(String::as_str).chain(["m5 o/b", "one/1", "z --from-key"]) {
+        shell.out(&format!("role grant-permission red read {range}")).await;
+    }
+    shell.out("auth enable").await;
+    let red = shell.of("red:pw");
+    readable.sort_unstable();
+    for (line, prefix) in [("locks", ""), ("elections ls red", "red")] {
+        let [table, notes] = red.exits(0, line).await;
+        let listed = Vec::from_iter(table.lines().skip(1).map(|it| it.split_once(' ').unwrap().0));
+        let expected = readable.iter().copied().filter(|name| name.starts_with(prefix));
+        assert_eq!(listed, Vec::from_iter(expected), "{line}");
+        assert!(notes.contains("only the locks that your roles may read"), "{notes}");
+    }
+    assert!(red.refusal("locks ls blue").await.contains("permission denied"));
+    // Each page of a survey visits all locks.
+    let calls = async |method| metric(&at, "grpc_server_started_total", method).await;
+    assert_eq!(calls("\"Survey\"").await, 0);
+    assert!((1..40).contains(&calls("\"List\"").await));
 }
