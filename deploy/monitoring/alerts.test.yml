@@ -45,6 +45,55 @@ tests:
           - {labels: '{alertname="HoldfastJobMissed"}', value: 1}
           - {labels: '{alertname="HoldfastJobsUnwatched"}', value: 1}
 
+  # No member has a leader in minute 70, and all scrapes fail in minute 72. The faults end in minute 80.
+  - name: only the end of its fault resolves an alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="holdfast", instance="a"}', values: 1x71 0 1x20}
+      - {series: 'etcd_server_has_leader{job="holdfast", instance="a"}', values: 1x69 0 1 stale 1x20}
+      - {series: 'etcd_server_has_leader{job="holdfast", instance="b"}', values: 0x79 1x13}
+      - {series: 'holdfast_job_failing{job="holdfast", instance="a", name="n"}', values: 1x71 stale 1x6 0x13}
+      - {series: 'holdfast_job_failing{job="holdfast", instance="a", name="sound"}', values: 0x71 stale 0x20}
+      - {series: 'holdfast_job_failing{job="holdfast", instance="b", name="n"}', values: 0x93}
+      - {series: 'holdfast_job_failing{job="holdfast", instance="b", name="sound"}', values: 1x79 0x13}
+      - {series: 'holdfast_job_last_success_timestamp_seconds{job="holdfast", instance="a", name="n"}', values: 1x71 stale 1x6 4800x13}
+      - {series: 'holdfast_job_max_age_seconds{job="holdfast", instance="a", name="n"}', values: 600x71 stale 600x20}
+      - {series: 'holdfast_lock_oldest_blocked_seconds{job="holdfast", instance="a"}', values: 999x71 stale 999x6 0x13}
+      - {series: 'holdfast_jobs_unwatched{job="holdfast", instance="a"}', values: 1x71 stale 1x6 0x13}
+      - {series: 'holdfast_drift{job="holdfast", instance="a", kind="unreachable"}', values: 1x71 stale 1x6 0x13}
+      - {series: 'holdfast_disk_free_bytes{job="holdfast", instance="a"}', values: 5e8x71 stale 5e8x6 5e9x13}
+      - {series: 'holdfast_cluster_backup_age_seconds{job="holdfast", instance="a"}', values: 1e5x71 stale 1e5x6 0x13}
+      - {series: 'holdfast_certificate_expiry_timestamp_seconds{job="holdfast", instance="a"}', values: 1e5x71 stale 1e5x6 1e8x13}
+      - {series: 'holdfast_certificate_expires_soon{job="holdfast", instance="a"}', values: 1x71 stale 1x6 0x13}
+    promql_expr_test:
+      - expr: sum by (alertname, name) (count_over_time(ALERTS{alertstate="firing"}[9m30s]))
+        eval_time: 79m
+        exp_samples:
+          - {value: 10, labels: '{alertname="HoldfastJobFailed", name="n"}'}
+          - {value: 10, labels: '{alertname="HoldfastJobMissed", name="n"}'}
+          - {value: 10, labels: '{alertname="HoldfastLockStuck"}'}
+          - {value: 10, labels: '{alertname="HoldfastMemberCutOff"}'}
+          - {value: 10, labels: '{alertname="HoldfastJobsUnwatched"}'}
+          - {value: 10, labels: '{alertname="HoldfastSettingsDrift"}'}
+          - {value: 10, labels: '{alertname="HoldfastDiskNearlyFull"}'}
+          - {value: 10, labels: '{alertname="HoldfastNoRecentBackup"}'}
+          - {value: 10, labels: '{alertname="HoldfastCertificateExpiresSoon"}'}
+      - {expr: ALERTS, eval_time: 80m, exp_samples: []}
+
+  - name: an outage keeps an alert until its cluster is no longer scraped
+    interval: 1m
+    input_series:
+      - {series: 'up{job="holdfast", instance="a"}', values: 1x50 stale}
+      - {series: 'etcd_server_has_leader{job="holdfast", instance="a"}', values: 1x19 0x30 stale}
+      - {series: 'holdfast_job_failing{job="holdfast", instance="a", name="n"}', values: 1x50 stale}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 50m
+        exp_samples:
+          - {value: 1, labels: '{alertname="HoldfastJobFailed"}'}
+          - {value: 1, labels: '{alertname="HoldfastNoQuorum"}'}
+      - {expr: 'ALERTS{alertname="HoldfastJobFailed"}', eval_time: 51m, exp_samples: []}
+
   - name: each fault is reported for its member or cluster alone
     interval: 1m
     input_series:

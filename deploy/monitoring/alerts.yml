@@ -2,6 +2,9 @@
 #
 # Scrape every member, in a job whose name contains "holdfast". Clusters differ by `job` or `namespace`.
 # `critical` means that clients are refused. `runbook` is the section of the manual that says what to do.
+#
+# An alert that loses its series for one scrape is resolved, and must wait for its `for` again. So an alert that reads only
+# members with a leader keeps its state, from `ALERTS`, while there is none. Slow alerts bridge a restart with `last_over_time`.
 groups:
   - name: holdfast-members
     rules:
@@ -46,7 +49,7 @@ groups:
       - alert: HoldfastMemberCutOff
         expr: |
           etcd_server_has_leader{job=~".*holdfast.*"} == 0
-          and on (job, namespace) etcd_server_has_leader == 1
+          and on (job, namespace) max_over_time(etcd_server_has_leader[2m]) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -111,7 +114,7 @@ groups:
 
       # An outdated initial-cluster does no harm at a restart.
       - alert: HoldfastSettingsDrift
-        expr: holdfast_drift{kind!~"logins_off|initial_cluster"} == 1
+        expr: last_over_time(holdfast_drift{kind!~"logins_off|initial_cluster"}[5m]) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -134,11 +137,14 @@ groups:
           max by (job, namespace, prefix) (
             holdfast_lock_oldest_blocked_seconds and on (job, namespace, instance) etcd_server_has_leader == 1
           ) > 900
+          or max by (job, namespace, prefix) (ALERTS{alertname="HoldfastLockStuck"} and on (job, namespace) up)
+          unless on (job, namespace) etcd_server_has_leader == 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: >-
-            A client of {{ $labels.job }} has waited {{ humanizeDuration $value }} for a lock. Its holder may hang.
+            A client of {{ $labels.job }} has waited {{ if gt $value 1.0 }}{{ humanizeDuration $value }}{{ else }}long{{ end }}
+            for a lock. Its holder may hang.
           runbook: docs/recovery.md#lost-and-stuck-locks
 
       - alert: HoldfastStaleWriter
@@ -168,7 +174,7 @@ groups:
           runbook: docs/recovery.md#full-store
 
       - alert: HoldfastDiskNearlyFull
-        expr: holdfast_disk_free_bytes < 1024 * 1024 * 1024 unless holdfast_disk_low == 1
+        expr: last_over_time(holdfast_disk_free_bytes[5m]) < 1024 * 1024 * 1024 unless holdfast_disk_low == 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -211,7 +217,7 @@ groups:
 
       # The age is infinite if there has never been a backup.
       - alert: HoldfastNoRecentBackup
-        expr: min by (job, namespace) (holdfast_cluster_backup_age_seconds) > 25 * 3600
+        expr: min by (job, namespace) (last_over_time(holdfast_cluster_backup_age_seconds[5m])) > 25 * 3600
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -227,6 +233,8 @@ groups:
           min by (job, namespace, name) (
             holdfast_job_failing and on (job, namespace, instance) etcd_server_has_leader == 1
           ) == 1
+          or max by (job, namespace, name) (ALERTS{alertname="HoldfastJobFailed"} and on (job, namespace) up)
+          unless on (job, namespace) etcd_server_has_leader == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -245,6 +253,8 @@ groups:
             )) - holdfast_job_max_age_seconds
             and on (job, namespace, instance) etcd_server_has_leader == 1
           ) > 0
+          or max by (job, namespace, name) (ALERTS{alertname="HoldfastJobMissed"} and on (job, namespace) up)
+          unless on (job, namespace) etcd_server_has_leader == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -252,7 +262,7 @@ groups:
           runbook: docs/recovery.md#failed-and-missed-jobs
 
       - alert: HoldfastJobsUnwatched
-        expr: min by (job, namespace) (holdfast_jobs_unwatched) > 0
+        expr: min by (job, namespace) (last_over_time(holdfast_jobs_unwatched[5m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -264,7 +274,9 @@ groups:
   - name: holdfast-certificates
     rules:
       - alert: HoldfastCertificateExpiresSoon
-        expr: holdfast_certificate_expiry_timestamp_seconds - time() > 0 and holdfast_certificate_expires_soon == 1
+        expr: |
+          last_over_time(holdfast_certificate_expiry_timestamp_seconds[5m]) - time() > 0
+          and last_over_time(holdfast_certificate_expires_soon[5m]) == 1
         for: 1h
         labels: {severity: warning}
         annotations:
