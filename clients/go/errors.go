@@ -45,7 +45,7 @@ var (
 var errAlarm = fmt.Errorf("%w", ErrRefused)
 
 // errTooOld is the ErrUnsupported of a Once.
-var errTooOld = fmt.Errorf("%w: a member is too old to run jobs once for this client: upgrade all members to 0.9.0", ErrUnsupported)
+var errTooOld = fmt.Errorf("%w: a member is too old to run jobs once for this client: upgrade all members", ErrUnsupported)
 
 // errDismissed accompanies the ErrLost of a waiter that was removed by force, so that not even a Once queues again.
 var errDismissed = errors.New("the wait was ended by force")

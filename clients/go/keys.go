@@ -64,15 +64,12 @@ func (c *Client) Delete(ctx context.Context, key string) (existed bool, err erro
 }
 
 // DeletePrefix deletes all keys with this prefix, which must not be empty. It fails with [ErrRefused] if they include
-// a lock or a record of a [Once], with [ErrUnsupported] if the cluster is too old to check that, and like [Client.Put].
+// a lock or a record of a [Once], with [ErrUnsupported] if the cluster version is below 6, and like [Client.Put].
 func (c *Client) DeletePrefix(ctx context.Context, prefix string) (deleted int, err error) {
 	deleted, err = c.deletePrefix(ctx, wire.GuardedDeleteMethod, prefix)
-	const cure = "ForceDeletePrefix deletes without that check"
 	var failure *rpc.Error
-	if errors.Is(err, ErrUnsupported) {
-		err = fmt.Errorf("%w: the cluster is too old to check for locks and records of jobs; %s", err, cure)
-	} else if errors.As(err, &failure) && failure.Code == rpc.FailedPrecondition {
-		err = fmt.Errorf("%w; %s", err, cure)
+	if errors.Is(err, ErrUnsupported) || errors.As(err, &failure) && failure.Code == rpc.FailedPrecondition {
+		err = fmt.Errorf("%w; ForceDeletePrefix deletes without that check", err)
 	}
 	return deleted, err
 }

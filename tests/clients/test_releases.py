@@ -114,25 +114,6 @@ def test_todays_libraries_work_on_its_server(release: str) -> None:
         assert len(cluster.places("data")) == len(CLIENTS) + 1
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_its_cluster_cannot_guard_a_delete_so_that_needs_force(
-    release: str, tmp_path: Path, is_upgraded: bool
-) -> None:
-    member = tmp_path / "holdfast"
-    member.write_text(f'#!/bin/sh\nexec "{PROGRAMS / release}" "$@"\n')
-    member.chmod(0o755)
-    with Cluster(members=1, program=str(member)) as cluster:
-        if is_upgraded:
-            member.write_text(f'#!/bin/sh\nHOLDFAST_HOLD_VERSION=true exec "{PROGRAM}" "$@"\n')
-            cluster.do("restart", member=0)
-        for driver in cluster.connect_all():
-            driver.run("put", key="config/a", value="v")
-            message = driver.start("delete_prefix", key="config/").fails("other")["message"]
-            assert "too old" in message
-            assert "force" in message.lower()
-            assert driver.result("delete_prefix", key="config/", force=True) == 1
-
-
 def test_jobs_run_once_at_each_upgraded_member_and_are_shared_with_its_libraries(
     release: str, tmp_path: Path
 ) -> None:
@@ -142,10 +123,7 @@ def test_jobs_run_once_at_each_upgraded_member_and_are_shared_with_its_libraries
     with Cluster(program=str(program)) as cluster:
         old = connect_its_libraries(release, cluster, tmp_path)
         for driver in cluster.connect_all():
-            assert "upgrade all members" in once(driver, "1").next("granted", "done")["message"]
-        refused = cluster.holdfast("lock", "job", "--once=1", "--", "echo")
-        assert (refused.returncode, refused.stdout) == (1, "")
-        assert "upgrade all members" in refused.stderr
+            completes(working(once(driver, "1")))
 
         program.write_text(f'#!/bin/sh\nHOLDFAST_HOLD_VERSION=true exec "{PROGRAM}" "$@"\n')
         for member, proxy in enumerate(cluster.proxies()):

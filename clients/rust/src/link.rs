@@ -263,13 +263,12 @@ pub(crate) fn is_grpc(headers: &http::HeaderMap) -> bool {
     headers.get("content-type").is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Whether this is how a proxy that speaks gRPC answers a call for which it has no route. A member of the previous
-/// release lacks the service Keys and the calls of `once`. Only the first of those fails there: a result must go on to
-/// another member.
+/// Whether this is how a proxy that speaks gRPC answers a call for which it has no route. A call of `once` would
+/// silently wait for hours if it took a member without Begin for that.
 pub(crate) fn has_no_route(status: &Status) -> bool {
     status.code() == Code::Unimplemented
         && !status.metadata().contains_key("holdfast-reason")
-        && !["unknown service holdfast.v1.Keys", NO_BEGIN].contains(&status.message())
+        && status.message() != NO_BEGIN
 }
 
 pub(crate) fn from_proxy() -> Status {

@@ -145,17 +145,15 @@ func status(endpoint string, trailers http.Header) *Error {
 	return failure
 }
 
-// LacksBegin reports whether a member of the previous release has refused the first call of a Once.
+// LacksBegin reports whether a member before 0.9.0 has refused the first call of a Once.
 func (e *Error) LacksBegin() bool {
 	return e.Message == "unknown method Begin for service holdfast.v1.Jobs"
 }
 
 // fromProxy reports whether this refusal cannot be that of a member. A member serves all calls of this package, or names
-// a reason. One of the previous release lacks the service Keys and the calls of a Once. Only the first of those fails
-// there: a result must go on to another member.
+// a reason. A Once would silently wait for hours if it took a member without Begin for a proxy.
 func (e *Error) fromProxy() bool {
-	isOld := e.Message == "unknown service holdfast.v1.Keys" || e.LacksBegin()
-	return e.Cause != nil || e.Code == Unimplemented && e.Reason == "" && !isOld
+	return e.Cause != nil || e.Code == Unimplemented && e.Reason == "" && !e.LacksBegin()
 }
 
 // notGRPC returns the error for the answer of a proxy.

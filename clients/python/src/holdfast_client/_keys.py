@@ -107,10 +107,7 @@ class Keys:
         except (errors.Refused, errors.Unsupported) as refusal:
             if force or type(refusal) not in (errors.Refused, errors.Unsupported):
                 raise
-            is_old = isinstance(refusal, errors.Unsupported)
-            cause = "the cluster is too old to check for locks and records of jobs: " * is_old
-            cure = "force=True deletes without that check"
-            raise type(refusal)(f"{cause}{refusal}; {cure}") from None
+            raise type(refusal)(f"{refusal}; force=True deletes without that check") from None
         return answer.deleted
 
     async def transact(self, request: pb.TxnRequest, fences: Fences) -> bool:

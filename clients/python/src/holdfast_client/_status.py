@@ -82,14 +82,12 @@ def error(metadata: Mapping[str, str], has_member: bool = False) -> HoldfastErro
     if cluster := metadata.get("holdfast-cluster"):
         return errors.OtherCluster(text, cluster)
     if code == _Code.UNIMPLEMENTED:
-        # A member of the previous release lacks this service.
-        if "holdfast-reason" in metadata or text == "unknown service holdfast.v1.Keys":
+        if "holdfast-reason" in metadata:
             return errors.Unsupported(text)
-        # It lacks the other calls of `once` too, but a result must go on to another member.
+        # `once` would silently wait for hours if it took such a member for a proxy.
         if text == "unknown method Begin for service holdfast.v1.Jobs":
-            cure = "upgrade all members to 0.9.0"
             return errors.Unsupported(
-                f"a member is too old to run jobs once for this client: {cure}"
+                "a member is too old to run jobs once for this client: upgrade all members"
             )
         if has_member:
             return errors.Unavailable(f"a proxy has no route to a member: {text}")

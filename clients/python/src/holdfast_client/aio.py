@@ -376,7 +376,7 @@ class Client(BaseClient[Lock], _Keys):
         """Deletes all keys with this prefix, which must not be empty, and returns their number.
 
         Raises `Refused` if they include a lock or a record of `once`, and `Unsupported` if the
-        cluster is too old to check that. With `force`, such locks are lost and such jobs can run
+        cluster version is below 6. With `force`, such locks are lost and such jobs can run
         again.
         """
         return await _run(self._delete_prefix(prefix, force))

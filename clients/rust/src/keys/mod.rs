@@ -60,15 +60,10 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] if they include a lock or a record of [`Client::once`], or if the cluster is too old to check
-    /// that.
+    /// [`Error::Refused`] if they include a lock or a record of [`Client::once`], or if the cluster version is below 6.
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64, Error> {
         self.delete_span(GUARDED_DELETE, copied(prefix)).await.map_err(|error| match error {
             Error::Refused { reason, mut message } if !error.is_alarm() => {
-                if reason == Reason::ClusterVersion {
-                    message =
-                        "the cluster is too old to check for locks and records of jobs".into();
-                }
                 message += "; `force_delete_prefix` deletes without that check";
                 Error::Refused { reason, message }
             }
