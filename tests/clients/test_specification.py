@@ -81,6 +81,18 @@ def test_a_release_is_confirmed_only_by_the_cluster(scene: Scene) -> None:
     waiting.succeeds()
 
 
+@pytest.mark.parametrize("is_left", [True, False])
+def test_a_confirmed_close_confirms_each_release(scene: Scene, is_left: bool) -> None:
+    scene.connect()
+    held, enter = scene.hold("a", token=5)
+    held.release().succeeds()
+    scene.stream.expect("leave")
+    if is_left:
+        scene.stream.send("left", id=enter.id)
+    scene.driver.run("close")
+    held.guard("wait_released").succeeds()
+
+
 @pytest.mark.parametrize("waits_first", [True, False])
 def test_a_close_without_a_response_confirms_no_release(scene: Scene, waits_first: bool) -> None:
     scene.connect(grace=0.5, timeout=5)

@@ -465,7 +465,12 @@ class Guard(KeyJobs):
         if not self._ticket.has_left():
             raise RuntimeError("the lock is not released yet: leave its block first")
         late = "the release is not confirmed yet; the client keeps trying"
-        return self._confirm(partial(steps.Receipt, self._ticket.handle), late, timeout)
+        engine, handle = self._ticket.engine, self._ticket.handle
+        try:
+            yield from self._confirm(partial(steps.Receipt, handle), late, timeout)
+        except errors.Closed:
+            if engine.is_inherited() or not engine.session.machine.has_finished_without(handle):
+                raise
 
     def _relax(self, name: str | None, limit: int, weight: int) -> Steps:
         self.check()

@@ -210,6 +210,11 @@ class Machine:
         """Returns why the holds end if the session is not renewed again."""
         return Cause.WATCHDOG if self._stalled_at() <= self._usable_until() else Cause.UNCONFIRMED
 
+    def has_finished_without(self, handle: int) -> bool:
+        """Whether the client is closed, and the cluster has confirmed the end of this request."""
+        is_open = self.phase is not Phase.FINISHED
+        return not (is_open or handle in self._requests or handle in self._receipts)
+
     def deadline(self) -> float:
         """Returns when `step` is due even without an event."""
         times = [self._close_by, self._silent_at(), self._reenter_at]
