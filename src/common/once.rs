@@ -64,7 +64,7 @@ impl Plan {
 
     /// The command line that lets this id run again.
     pub fn clear_command(&self) -> String {
-        let words = format!("{} {}", quoted(&self.name), quoted(&self.id));
+        let words = format!("{} {}", shell_word(&self.name), shell_word(&self.id));
         match self.name.starts_with('-') || self.id.starts_with('-') {
             true => format!("holdfast runs --clear -- {words}"),
             false => format!("holdfast runs {words} --clear"),
@@ -233,6 +233,15 @@ impl Expectation {
     }
 }
 
+/// `text` as one word of a shell, without a character that could move the cursor or break the line.
+fn shell_word(text: &str) -> String {
+    let escaped = text.escape_debug().to_string();
+    match text.contains(char::is_control) || escaped.contains("\\u{") {
+        true => format!("$'{}'", text.as_bytes().escape_ascii()),
+        false => quoted(text),
+    }
+}
+
 fn shortened(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(MAX_DETAIL_BYTES));
     text
@@ -258,6 +267,8 @@ mod tests {
             ("a/b", "2030-01-31", "holdfast runs a/b 2030-01-31 --clear"),
             ("a b", "it's $1", r"holdfast runs 'a b' 'it'\''s $1' --clear"),
             ("a", "-1", "holdfast runs --clear -- a -1"),
+            ("鍵", "a\u{202E}", r"holdfast runs '鍵' $'a\xe2\x80\xae' --clear"),
+            ("it's\n\x1b[2J", "1", r"holdfast runs $'it\'s\n\x1b[2J' 1 --clear"),
         ] {
             assert_eq!(plan(name, id).clear_command(), command);
         }

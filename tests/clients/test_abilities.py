@@ -203,6 +203,28 @@ def test_a_waiter_that_is_removed_by_force_fails_with_the_reason(
     assert not waiter.seen("granted")
 
 
+def test_messages_escape_names_owners_and_reasons(cluster: Cluster, client: str) -> None:
+    raw = "\n\x1b[2J\u202e"
+    name = f"{client}{raw}"
+    driver = cluster.launch(client)
+    # With this TTL, a thin client soon notices the loss.
+    driver.run("connect", ttl=12, owner=f"owner{raw}")
+    job = driver.start("once", name=name, run="1\u202e", attempts=1, fail=True, detail=raw)
+    job.granted()
+    job.release().fails("other")
+    ends = [
+        driver.start("once", name=name, run="1\u202e", attempts=1).fails("exhausted"),
+        driver.start("once", name=name, run=raw).fails("invalid"),
+    ]
+    held = driver.hold(lock(name))
+    ends.append(driver.acquire(lock(name), wait=0).fails("busy"))
+    release = ["locks", "release", name, "--token", str(held.token), "--reason", f"why{raw}"]
+    cluster.holdfast(*release).check_returncode()
+    ends.append(held.fails("lost"))
+    for text in [driver.log.next("lost")["text"], *(it["message"] for it in ends)]:
+        assert text.isprintable(), text
+
+
 def test_a_leader_loop_outlasts_the_removal_of_its_candidate(
     cluster: Cluster, driver: Driver, other: Driver, name: str
 ) -> None:

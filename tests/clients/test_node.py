@@ -210,3 +210,14 @@ def test_the_text_of_an_object_is_no_name_and_no_id(single: Cluster) -> None:
         driver.start("once", name="invoices", run="[object Promise]"),
     ):
         assert "field of the object" in call.fails("invalid")["message"]
+
+
+def test_the_text_of_a_missing_value_is_no_part_of_a_name_or_id(single: Cluster) -> None:
+    driver = single.connect("node")
+    for text in ("undefined", "invoice/undefined", "a:NaN:b", "Invalid Date"):
+        for call in (driver.acquire(lock(text)), driver.start("once", name="invoices", run=text)):
+            assert "in place of a value" in call.fails("invalid")["message"]
+    for text in ("undefined-behaviour", "fix/x is undefined", "tenant/null", "NaNoWriMo"):
+        job = driver.start("once", name=text, run=text)
+        job.granted()
+        job.release().succeeds()

@@ -67,6 +67,20 @@ impl log::Log for Slow {
     panic!("{:?}", hf.once("app/exits", "1").run(exit).await);
 }
 """
+RUST_THAT_RETURNS_A_PROCESS = """use std::{process::Command, time::Duration};
+use holdfast_client::{Client, Error};
+#[tokio::main] async fn main() {
+    let hf = Client::from_env().await.unwrap();
+    let job = || hf.once("app/returns", "1");
+    let child = job().run(async |_| Command::new("true").spawn()).await;
+    assert!(matches!(child, Err(Error::Invalid(_))), "{child:?}");
+    let status = job().run(async |_| Command::new("false").status()).await;
+    assert!(matches!(status, Err(Error::Failed(_))), "{status:?}");
+    let done = job().retry_pause(Duration::from_millis(1))
+        .run(async |it| Command::new(if it.number() < 3 { "false" } else { "true" }).output());
+    assert_eq!(done.await.unwrap().unwrap().attempt, 3);
+}
+"""
 
 on_shared_cluster = pytest.mark.xdist_group("once")
 
@@ -220,6 +234,13 @@ def test_work_that_exits_with_0_is_not_repeated_silently(
         run_program(single, tmp_path, "rustc", *rustc_flags("log"), "app.rs")
     assert "no result" not in run_program(single, tmp_path, "./app")
     assert "ended its process" in run_program(single, tmp_path, "./app")
+
+
+@pytest.mark.skipif("rust" not in CLIENTS, reason="the other languages are in test_programs.py")
+def test_rust_judges_a_returned_process(single: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "app.rs").write_text(RUST_THAT_RETURNS_A_PROCESS)
+    run_program(single, tmp_path, "rustc", *rustc_flags(), "app.rs")
+    run_program(single, tmp_path, "./app")
 
 
 @on_shared_cluster

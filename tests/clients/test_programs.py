@@ -77,6 +77,7 @@ PROGRAMS = [
     Program("task_group.py", attempts=2),
     Program("scoped_session.py"),
     Program("thread_pool.py"),
+    Program("returned_results.py", attempts=3, is_new=True),
     stopped("asyncio_shutdown.py"),
     stopped("closed_service.py"),
     Program("outage.py", has_outage=True),
@@ -89,13 +90,15 @@ PROGRAMS = [
     Program("FinishedFuture.java", attempts=2, calls=2),
     stopped("ShutdownHook.java"),
     Program("Service.java"),
-    Program("ReturnedProcess.java", attempts=2, is_new=True),
+    Program("ReturnedProcess.java", attempts=2),
+    Program("InvokeAll.java", attempts=2, is_new=True),
     Program("listener.mjs"),
     Program("timeouts.mjs", attempts=3),
     stopped("shutdown.mjs"),
     Program("service.mjs"),
     Program("time_limit.mjs", attempts=2),
-    Program("returned_child.mjs", attempts=3, is_new=True),
+    Program("returned_child.mjs", attempts=3),
+    Program("spawn_sync.mjs", attempts=2, is_new=True),
 ]
 
 

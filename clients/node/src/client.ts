@@ -29,6 +29,7 @@ import {
   type Settings,
 } from "./settings.js";
 import { anyOf, onAbort, Stop } from "./stop.js";
+import { escaped } from "./text.js";
 
 export interface CallOptions {
   /** Ends the wait, or tells the work to stop. The call then rejects with its reason. */
@@ -124,7 +125,7 @@ export class Client implements AsyncDisposable {
     this.#settings = resolveSettings(options, process.env);
     const { onEvent = warn } = options;
     // An exception of the listener must not interrupt the handling of a loss.
-    this.#log = (event, text) => queueMicrotask(() => onEvent(event, text));
+    this.#log = (event, text) => queueMicrotask(() => onEvent(event, escaped(text)));
     const onDeath = (error: HoldfastError) => {
       for (const hold of this.#holds.values()) hold.lose(error.message);
       this.#stopAll(error);
@@ -198,8 +199,10 @@ export class Client implements AsyncDisposable {
    * Runs `work` under the lock `name`, unless it has succeeded for `id` before, in any process.
    *
    * Work that throws, or ends after it was told to stop, has failed. Rejects with the error of the
-   * work, or with `Exhausted`, `Unrecorded`, `LockLost` or `Busy`. If the work returns a child
-   * process, or an array of promises or processes, the call waits for those, and fails with them.
+   * work, or with `Exhausted`, `Unrecorded`, `LockLost` or `Busy`. The call waits for each
+   * promise, child process and worker that the work returns, also inside an array, a set, a map or a
+   * plain object. Their failure is that of the work, as is the exit code of a returned `spawnSync`.
+   * Work that returns only a generator or another lazy iterator fails with a `TypeError`.
    *
    * It waits for space in a full store: for the whole wait if `waitMs` or `retryPauseMs` is set, and
    * otherwise for a minute.
@@ -373,11 +376,7 @@ export class Client implements AsyncDisposable {
 
   async #enter(wanted: Wanted, origin: Origin): Promise<Hold | { done: number }> {
     expectTime("waitMs", wanted.waitMs);
-    for (const text of [wanted.terms.name, wanted.terms.once]) {
-      // All objects would share one lock or record, and `once` would skip all but the first.
-      const cure = "use a field of the object, or await the promise";
-      expect(!/\[object [A-Z]\w*\]/.test(`${text}`), `${text} identifies no object: ${cure}`);
-    }
+    for (const text of [wanted.terms.name, wanted.terms.once ?? ""]) expectIdentifying(`${text}`);
     const [stop, forget] = this.#endOfWait(origin);
     const entered = this.#wait(wanted, origin, stop).finally(forget);
     const left = entered.then((it) => (it instanceof Hold ? it.left : undefined));
@@ -496,6 +495,15 @@ function split<O extends object, W>(rest: Rest<O, W>): [Partial<O>, W] {
   const isWork = typeof work === "function" && !/Generator/.test(work.constructor.name);
   expect(isWork, "the work must be a function, and no generator");
   return [options, work];
+}
+
+/** Refuses a name or id that all invoices would share, so that `once` would skip all but the first. */
+function expectIdentifying(text: string): void {
+  const cure = "use a field of the object, or await the promise";
+  expect(!/\[object [A-Z]\w*\]/.test(text), `${text} identifies no object: ${cure}`);
+  // Inside a part these can be ordinary words, and a program can mean `null`.
+  const missing = /(?:^|[/:])(undefined|NaN|Invalid Date)(?:$|[/:])/.exec(text)?.[1];
+  expect(!missing, `${text} has ${missing} in place of a value: check the variable that it shows`);
 }
 
 function termsOf(name: string, { mode = "exclusive", limit, weight }: LockOptions): Terms {

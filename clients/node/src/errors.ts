@@ -1,8 +1,14 @@
 // The errors of the package. Match them by `instanceof` or by `code`.
 
+import { escaped } from "./text.js";
+
 export class HoldfastError extends Error {
   readonly code: string = "other";
   override readonly name: string = this.constructor.name;
+
+  constructor(message?: string, options?: ErrorOptions) {
+    super(typeof message === "string" ? escaped(message) : message, options);
+  }
 }
 
 /** Others held the lock for the whole wait. */

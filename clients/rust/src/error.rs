@@ -17,10 +17,9 @@ pub const NO_USER: &str = "user name is empty";
 /// The text for a method that the server lacks. A member of Holdfast has all that the library calls.
 const NOT_HOLDFAST: &str = "the endpoint is etcd or etcd's gRPC proxy, which lacks Holdfast's API for locks and \
     elections: connect to members of Holdfast, or use `etcdctl lock` or a client of etcd";
-/// How a member of the previous release refuses a call of `once`, and what that means.
+/// How a member before 0.9.0 refuses a call of `once`, and what that means.
 pub(crate) const NO_BEGIN: &str = "unknown method Begin for service holdfast.v1.Jobs";
-const TOO_OLD: &str =
-    "a member is too old to run jobs once for this client: upgrade all members to 0.9.0";
+const TOO_OLD: &str = "a member is too old to run jobs once for this client: upgrade all members";
 /// The endings of etcd's texts for a token that a new login can replace.
 const TOKEN_ERRORS: [&str; 4] =
     ["invalid auth token", "revision of auth store is old", "revision in header is old", NO_USER];
@@ -71,6 +70,10 @@ pub enum Error {
     /// its result. Another call may repeat the work.
     #[error("{0}")]
     Unrecorded(String),
+    /// The work of [`Client::once`](crate::Client::once) has returned the result of a process that has failed. Its attempt
+    /// is recorded as failed.
+    #[error("{0}")]
+    Failed(String),
 }
 
 impl Error {
@@ -88,6 +91,7 @@ impl Error {
             | Error::Closed
             | Error::Exhausted(_)
             | Error::Unrecorded(_)
+            | Error::Failed(_)
             | Error::StillHeld => Reason::Unknown,
         }
     }
@@ -238,9 +242,19 @@ pub(crate) fn holder_text(holder: Option<&pb::Place>) -> String {
     }
 }
 
+/// Escapes all that could move the cursor or break the line. Unlike `escape_debug`, it keeps quotes readable.
+fn escaped(text: &str) -> String {
+    const KEPT: [char; 3] = ['"', '\'', '\\'];
+    let pieces = text.split_inclusive(KEPT).map(|piece| {
+        let (plain, kept) = piece.split_at(piece.trim_end_matches(KEPT).len());
+        format!("{}{kept}", plain.escape_debug())
+    });
+    pieces.collect()
+}
+
 /// The end of a hold. It is final: a later grant has a new token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the lock was lost: {reason}")]
+#[error("the lock was lost: {}", escaped(reason))]
 #[non_exhaustive]
 pub struct Loss {
     /// For programs.
@@ -319,6 +333,12 @@ mod tests {
         // Its write may still take effect, so it must not be repeated.
         let timed_out = Error::from_status(&Status::unavailable("etcdserver: request timed out"));
         assert!(matches!(timed_out, Error::Unavailable(_)) && !timed_out.is_transient());
+    }
+
+    #[test]
+    fn a_reason_stays_on_its_line() {
+        let loss = Loss { reason: "Zoë's \"fix\"\n\x1b[2J".into(), ..Loss::new(Cause::Forced) };
+        assert_eq!(loss.to_string(), r#"the lock was lost: Zoë's "fix"\n\u{1b}[2J"#);
     }
 
     #[test]

@@ -13,6 +13,7 @@ import (
 	"log"
 	"log/slog"
 	"os"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -251,7 +252,12 @@ func (logPrinter) Enabled(context.Context, slog.Level) bool { return true }
 func (p logPrinter) Handle(_ context.Context, record slog.Record) error {
 	name, text := "", record.Message
 	for attribute := range record.Attrs {
-		name, text = cmp.Or(name, attribute.Value.String()), text+" "+attribute.String()
+		shown := attribute.String()
+		// As the handlers of package slog do.
+		if strings.ContainsFunc(shown, func(it rune) bool { return !strconv.IsPrint(it) }) {
+			shown = strconv.Quote(shown)
+		}
+		name, text = cmp.Or(name, attribute.Value.String()), text+" "+shown
 	}
 	if p.driver.print(&call{command: command{ID: "log"}}, name, event{"text": text}); p.blocks {
 		select {}

@@ -459,7 +459,7 @@ class Client(BaseClient[Lock], _Keys):
         """Deletes all keys with this prefix, which must not be empty, and returns their number.
 
         Raises `Refused` if they include a lock or a record of `once`, and `Unsupported` if the
-        cluster is too old to check that. With `force`, such locks are lost and such jobs can run
+        cluster version is below 6. With `force`, such locks are lost and such jobs can run
         again.
         """
         return _run(self._delete_prefix(prefix, force))
@@ -539,8 +539,9 @@ class Client(BaseClient[Lock], _Keys):
         This returns only if a success is recorded, in the key `NAME.once/ID`. An attempt fails if
         the work raises or exits, or the hold ends before the work returns. The exception is passed
         on, and the next caller makes the next attempt. `sys.exit(0)` becomes an exit with an error.
-        If the work returns a future, a process or a thread, or a list of them, the call waits for
-        those, and their failure is that of the work.
+        The call waits for each future, process and thread that the work returns, also inside a
+        standard collection. Their failure is that of the work, as is the exit code of a returned
+        `subprocess.run`. Work that returns only a generator or a lazy `map` fails with `TypeError`.
 
         The result is offered until the cluster accepts or fences it, also after an interruption of
         the caller. After `Unrecorded`, or a crash at that moment, the work can run again.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use holdfast_common::once::{LOCK_VALUE, Plan};
 
 use super::patience::Patience;
+use super::returned;
 use super::start::{self, Start, Turn};
 use super::turn::{self, Keeping, Started};
 use super::{Attempt, Done, Once};
@@ -115,9 +116,12 @@ impl Call {
         };
         // Work that returns after the end of its hold may have given up half way, so its result does not count.
         let result = held.supervise(work).await?;
+        let status = result.as_ref().ok().and_then(returned::failed_status);
+        let exit = status.map(|it| format!("the returned process has ended with {it}"));
         // An error's text can have a password, so only the caller gets that.
-        let failure = result.is_err().then(|| attempt.detail_or(type_name::<E>()));
-        let text = result.as_ref().err().map(E::to_string);
+        let cause = if result.is_err() { Some(type_name::<E>()) } else { exit.as_deref() };
+        let failure = cause.map(|it| attempt.detail_or(it));
+        let text = result.as_ref().err().map(E::to_string).or(exit);
         let started = running.started.take().expect("the work has begun");
         let pauses = failure.is_some() && self.plan.pause_after(number).is_some();
         let releases = !pauses && attempt.held.cede_release();
@@ -125,6 +129,7 @@ impl Call {
         let keeping =
             Keeping { releases, _guards: Some(Box::new((attempt.held(), self.client.clone()))) };
         match (started.finish(failure, self.wait, keeping).await, text) {
+            (Ok(()), Some(text)) if status.is_some() => Err(Error::Failed(text)),
             (Ok(()), _) => Ok(result.map(|output| Done { attempt: number, output: Some(output) })),
             (Err(error), None) => Err(error),
             (Err(error), Some(text)) => {

@@ -6,11 +6,12 @@
 //! ```
 //!
 //! A member keeps the record, and `store.rs` has the calls to it. `patience.rs`, `start.rs` and `turn.rs` have the steps,
-//! which `holdfast lock --once` shares. `call.rs` puts them around a future. `tests/clients/once.md` has the rules for
-//! all libraries.
+//! which `holdfast lock --once` shares. `call.rs` puts them around a future, and `returned.rs` judges its output.
+//! `tests/clients/once.md` has the rules for all libraries.
 
 mod call;
 pub(crate) mod patience;
+mod returned;
 pub(crate) mod start;
 mod store;
 pub(crate) mod turn;
@@ -104,16 +105,21 @@ impl Once {
     /// is recorded even if this future is dropped, and [`Client::close`] waits for that as for a guard. A call that is
     /// dropped or closed before `work` begins uses no attempt.
     ///
+    /// An [`ExitStatus`](std::process::ExitStatus) or [`Output`](std::process::Output) that `work` returns counts by its
+    /// status, also in an `Option` or a `Vec`. The call cannot read one in another collection, or wait for a child, a
+    /// task or a thread. So it refuses these types, as well as one that has only futures or lazy iterators.
+    ///
     /// # Errors
     ///
     /// - Without any work: [`Error::Exhausted`], those of [`Request::acquire`](crate::Request::acquire), and
-    ///   [`Error::Invalid`] for a record that cannot be read.
+    ///   [`Error::Invalid`] for a record that cannot be read or a type that is refused.
     /// - During the work: [`Error::Lost`].
-    /// - After the work: [`Error::Unrecorded`].
+    /// - After the work: [`Error::Failed`] and [`Error::Unrecorded`].
     pub async fn run<T, E: Display>(
         self,
         work: impl AsyncFnOnce(Attempt) -> Result<T, E>,
     ) -> Result<Result<Done<T>, E>, Error> {
+        returned::check_type::<T>()?;
         let call = Call::new(self)?;
         match call.admit().await? {
             Admission::Skip { attempt } => Ok(Ok(Done { attempt, output: None })),
@@ -135,11 +141,12 @@ impl Retrying {
     ///
     /// # Errors
     ///
-    /// As [`Once::run`]. No attempt follows these.
+    /// As [`Once::run`]. Of these, only [`Error::Failed`] is followed by another attempt.
     pub async fn run<T, E: Display>(
         self,
         mut work: impl AsyncFnMut(Attempt) -> Result<T, E>,
     ) -> Result<Result<Done<T>, E>, Error> {
+        returned::check_type::<T>()?;
         let call = Call::new(self.0)?;
         let mut admission = call.admit().await?;
         loop {
@@ -149,18 +156,18 @@ impl Retrying {
             };
             let kept = attempt.clone();
             let running = call.run(&kept, start, async { work(attempt).await });
-            let failure = match running.await? {
-                Ok(done) => return Ok(Ok(done)),
-                Err(failure) => failure,
+            let failure = match running.await {
+                failure @ (Ok(Err(_)) | Err(Error::Failed(_))) => failure,
+                end => return end,
             };
             if !call.pause(kept).await {
-                return Ok(Err(failure));
+                return failure;
             }
             admission = match call.admit().await {
                 Ok(admission) => admission,
                 Err(Error::Closed) => return Err(Error::Closed),
                 // Callers take the error of a wait to mean that no work has run.
-                Err(_) => return Ok(Err(failure)),
+                Err(_) => return failure,
             };
         }
     }

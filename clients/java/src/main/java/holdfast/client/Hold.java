@@ -152,13 +152,13 @@ final class Hold {
   <T> Outcome<T> perform(Callable<T> work) {
     isUnused = reasonToStop() != null;
     Outcome<T> returned = isUnused ? new Outcome<>(null, null) : Outcome.of(work);
-    Outcome<T> outcome = returned.settled();
+    Outcome<T> outcome = isOnce ? Returned.judge(returned) : returned.settled();
     if (outcome == null) {
       // A future that is cancelled or times out ends before its task, so this work never ends.
       passOn();
       throw new InvalidArgument(
-          "work must wait for its tasks, and not return a future that is unfinished or"
-              + " cancelled; as its task may still run, "
+          "work must wait for its tasks, and not return a future that is unfinished, cancelled"
+              + " or timed out; as its task may still run, "
               + name
               + " stays held until this process ends");
     }

@@ -7,7 +7,7 @@ package holdfast.client;
 @SuppressWarnings("serial") // No release promises to read the serialized form of another.
 public abstract sealed class HoldfastException extends RuntimeException {
   HoldfastException(String message) {
-    super(message);
+    super(message == null ? null : Text.escaped(message));
   }
 
   /** Others have held the lock for the whole wait. */

@@ -70,8 +70,12 @@ public final class Once {
   /**
    * Waits for the lock, and runs the work unless the id has succeeded. It returns only if a success
    * is recorded. Work has failed if it throws, is stopped, or returns with its thread interrupted.
-   * Its exception is passed on, and the next caller makes the next attempt. The call waits for a
-   * Process or Thread that the work returns, and an exit code other than 0 is a failure.
+   * Its exception is passed on, and the next caller makes the next attempt.
+   *
+   * <p>The call waits for each Future, Process and Thread that the work returns, also inside an
+   * array or a collection of the JDK. Their failure is that of the work, as is an exit code other
+   * than 0. Work that returns only a Stream whose operations have not run fails with an
+   * IllegalStateException.
    *
    * <p>It waits for space in a full store: for the whole wait if that or a retry pause is set, and
    * otherwise for a minute. The result is offered through outages and interrupts, for as long again

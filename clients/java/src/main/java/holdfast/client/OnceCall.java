@@ -11,7 +11,6 @@ import java.util.HashMap;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.Callable;
-import java.util.concurrent.CompletionException;
 
 /**
  * One call of a {@link Once}. The members keep the record, so this only waits, works and reports.
@@ -75,7 +74,7 @@ final class OnceCall {
       }
       try {
         var attempt = new Attempt(hold, terms.id);
-        Outcome<T> outcome = perform(hold, () -> completed(work.call(attempt)));
+        Outcome<T> outcome = perform(hold, () -> work.call(attempt));
         if (!report(hold, attempt, outcome.failure())) {
           return new Once.Done<>(
               true, hold.grant.integer("attempt"), Optional.ofNullable(outcome.<E>get()));
@@ -120,26 +119,6 @@ final class OnceCall {
     return isCancelled
         ? outcome.stoppedBy(new InterruptedException("the work was cancelled"))
         : outcome;
-  }
-
-  /**
-   * Waits for a process or thread that the work has returned. An interrupt would not end that, so
-   * it ends no wait.
-   */
-  private static <T> T completed(T value) {
-    if (value instanceof Process process) {
-      int code = Threads.uninterruptibly(process::waitFor);
-      if (code != 0) {
-        throw new CompletionException("the returned process has exited with " + code, null);
-      }
-    } else if (value instanceof Thread thread) {
-      Threads.uninterruptibly(
-          () -> {
-            thread.join();
-            return null;
-          });
-    }
-    return value;
   }
 
   /**

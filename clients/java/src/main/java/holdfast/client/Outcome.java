@@ -34,11 +34,12 @@ record Outcome<T>(T value, Throwable failure) {
       return null;
     }
     // Its result can be a further future.
-    Outcome<?> inner = Threads.uninterruptibly(() -> ofFinished(future)).settled();
+    Outcome<?> inner = Threads.uninterruptibly(() -> ofFuture(future)).settled();
     return inner == null ? null : new Outcome<>(value, inner.failure);
   }
 
-  private static Outcome<?> ofFinished(Future<?> future) throws InterruptedException {
+  /** Waits for it. */
+  static Outcome<?> ofFuture(Future<?> future) throws InterruptedException {
     try {
       return new Outcome<>(future.get(), null);
     } catch (ExecutionException failed) {

@@ -71,7 +71,8 @@ final class Threads implements Executor {
 
   /** Logs on another thread, so that a handler cannot delay a renewal. */
   void warn(String event, String text) {
-    enqueue(() -> System.getLogger("holdfast.client." + event).log(Level.WARNING, text));
+    enqueue(
+        () -> System.getLogger("holdfast.client." + event).log(Level.WARNING, Text.escaped(text)));
   }
 
   /** The latch opens when all earlier events are logged, unless their queue is full. */

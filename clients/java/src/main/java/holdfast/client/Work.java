@@ -6,7 +6,8 @@ package holdfast.client;
  * <p>If it returns a Future or a CompletionStage that has finished, its result counts: the call
  * returns one that has succeeded, and throws the exception of one that has failed, a checked one in
  * a CompletionException. The task of an unfinished or cancelled one may still run, so the call
- * throws {@link HoldfastException.InvalidArgument} and does not release the lock.
+ * throws {@link HoldfastException.InvalidArgument} and does not release the lock. {@link Once#call}
+ * waits for an unfinished one instead, and throws that only if it is cancelled or times out.
  */
 @FunctionalInterface
 public interface Work<H extends Held, T, E extends Exception> {

@@ -206,6 +206,8 @@ class ThreadsOfWorkTest extends Scene {
     for (Object future : List.of(cancelled, pending, nested, pending.minimalCompletionStage())) {
       assertThrows(
           InvalidArgument.class, () -> client.lock("a").call(it -> holds.add(it) ? future : null));
+    }
+    for (Object future : List.of(cancelled, List.of(cancelled))) {
       assertThrows(
           InvalidArgument.class,
           () -> client.once("a", "1").call(it -> holds.add(it) ? future : null));
