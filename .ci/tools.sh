@@ -88,6 +88,7 @@ tool_micromamba() { exists micromamba; }
 tool_docker() { docker info > /dev/null 2>&1 && { docker compose version > /dev/null 2>&1 || exists docker-compose; }; }
 tool_proc_children() { [ -e "/proc/$$/task/$$/children" ]; }
 tool_user_namespaces() { "${without_root[@]}" true 2> /dev/null; }
+tool_systemd() { debian /lib/systemd/systemd systemd; }
 tool_terminal() { debian script bsdutils; }
 tool_namespaces() { debian ip iproute2 && unshare --map-root-user --net --mount --pid --fork true 2> /dev/null; }
 tool_private_binfmt() { unshare --map-root-user --mount mount -t binfmt_misc binfmt /proc/sys/fs/binfmt_misc 2> /dev/null; }
@@ -194,10 +195,12 @@ tool_maven() {
 tool_nftables() { tool_root && debian ip iproute2 && debian nft nftables; }
 tool_faketime() { debian faketime faketime; }
 tool_debootstrap() { debian debootstrap debootstrap; }
-# With DOCKER_CONFIG=$tools/compose, `docker compose` is this plugin. A docker-compose of the machine stays on the path.
+# With DOCKER_CONFIG=$tools/compose, `docker compose` is this plugin, and so is $COMPOSE. A docker-compose of the machine
+# stays on the path.
 tool_compose_plugin() {
     local PATH=$PATH
     conda compose docker-compose=5.5 || return 1
+    export COMPOSE=$tools/compose/bin/docker-compose
     mkdir -p "$tools/compose/cli-plugins"
     must ln --symbolic --force ../bin/docker-compose "$tools/compose/cli-plugins/"
 }

@@ -17,6 +17,7 @@ mod demo;
 mod download;
 mod duration;
 mod env_file;
+mod environment;
 mod flags_first;
 mod health;
 mod init;
@@ -37,13 +38,14 @@ mod status;
 mod table;
 mod version;
 
-use std::io::{self, Write};
+use std::io;
 use std::process::ExitCode;
 
 use clap::Subcommand;
 use tokio::runtime::{Builder, Runtime};
 
 pub use env_file::load_env_files;
+pub use environment::remove_empty_env_vars;
 pub use flags_first::move_flags_behind_command;
 
 /// The subcommands.
@@ -86,37 +88,6 @@ pub enum Command {
     Compare(compare::Options),
     /// Try Holdfast: three temporary members with competing workers, and the web UI
     Demo(demo::Options),
-}
-
-/// Removes etcdctl's empty environment variables, because they count as not set. First drops the carriage return that
-/// an env file from Windows leaves at the end of a variable, except from a password, which may really end so.
-///
-/// # Safety
-///
-/// No other thread may be running.
-pub unsafe fn remove_empty_env_vars() {
-    for (name, value) in std::env::vars_os() {
-        let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else { continue };
-        let is_etcdctls = name.starts_with("ETCDCTL_");
-        let is_own = matches!(name, "HOLDFAST_PASSWORD_FILE" | "HOLDFAST_ENDPOINT_ORDER");
-        let has_password =
-            name == "ETCDCTL_PASSWORD" || name == "ETCDCTL_USER" && value.contains(':');
-        let clean = value.strip_suffix('\r').unwrap_or(value);
-        if is_etcdctls && clean.is_empty() {
-            // SAFETY: the caller guarantees that no other thread is running.
-            unsafe { std::env::remove_var(name) }
-        } else if clean != value && has_password {
-            // `notice` would start a thread. A failure could only be reported on standard error.
-            _ = writeln!(
-                io::stderr(),
-                "holdfast: warning: the password in {name} ends with a carriage return; if authentication fails, \
-                 save your env file with Unix line ends"
-            );
-        } else if clean != value && (is_etcdctls || is_own) {
-            // SAFETY: as above.
-            unsafe { std::env::set_var(name, clean) }
-        }
-    }
 }
 
 /// Runs `command` on its own runtime, and returns the exit code of the process.

@@ -151,6 +151,26 @@ async fn a_carriage_return_is_dropped_from_a_variable_or_named_in_a_password() {
     assert!(text(&output).contains("ETCDCTL_PASSWORD ends with a carriage return"));
 }
 
+#[tokio::test]
+async fn quotes_that_docker_has_kept_are_named_without_the_value() {
+    let (_cluster, at) = member().await;
+    for (name, value, is_named) in [
+        ("ETCDCTL_USER", "'billing:s3cret'", true),
+        ("ETCDCTL_USER", "billing:\"s3cret\"\r", true),
+        ("ETCDCTL_PASSWORD", "'s3cret'", true),
+        ("ETCDCTL_ENDPOINTS", &format!("\"http://{at}\""), true),
+        ("ETCDCTL_DIAL_TIMEOUT", "'2s'", true),
+        ("HOLDFAST_PASSWORD_FILE", "'/run/password'", true),
+        ("ETCDCTL_PASSWORD", "'s3cret", false),
+        ("GREETING", "'hello'", false),
+    ] {
+        let text = text(&with(&[("ETCDCTL_ENDPOINTS", &at), (name, value)], &["get", "k"]).await);
+        let named = text.matches(&format!("quotes are part of the value of {name};")).count();
+        assert_eq!(named, usize::from(is_named), "{value}: {text}");
+        assert!(!text.contains("s3cret"), "{text}");
+    }
+}
+
 /// One of two members is left: it answers, and reports that it has no quorum.
 #[tokio::test]
 async fn commands_report_a_lost_quorum() {
