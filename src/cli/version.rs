@@ -21,6 +21,7 @@ use super::{duration, notice};
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
 use holdfast_base::types::Release;
+use holdfast_base::types::text::printable;
 use holdfast_messages::pb::etcdserverpb::{MemberListResponse, StatusResponse};
 use holdfast_messages::pb::holdfastpb::SupportResponse;
 use holdfast_state_machine::ClusterVersion;
@@ -253,7 +254,10 @@ fn table(report: &Report) -> String {
             &format!("cluster version {version}: members can run release {earliest} or later\n");
     }
     for row in report.members.iter().filter(|row| row.holds_version) {
-        text += &format!("{} holds the cluster version back (--holdfast-hold-version)\n", row.name);
+        text += &format!(
+            "{} holds the cluster version back (--holdfast-hold-version)\n",
+            printable(&row.name)
+        );
     }
     text += match report.ready {
         true => "the next member may be replaced\n",

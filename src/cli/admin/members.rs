@@ -8,6 +8,7 @@ use super::print::{Form, json_line, line};
 use super::{Caller, Connected, Result};
 use crate::cli::client::Cause;
 use crate::cli::table::aligned;
+use holdfast_base::types::text::printable;
 use holdfast_messages::pb::etcdserverpb::{self as pb, Member};
 
 #[derive(Debug, Subcommand)]
@@ -115,7 +116,7 @@ async fn print_list(command: Connected<Form>) -> Result {
             .trim_end(),
         )
     } else {
-        rows.try_for_each(|row| line(row.join(", ")))
+        rows.try_for_each(|row| line(printable(&row.join(", "))))
     }
 }
 
@@ -143,5 +144,5 @@ pub(super) async fn move_leader(command: Connected<Named>) -> Result {
             break;
         }
     }
-    moved.and_then(|()| line(format!("Leadership transferred to {member}")))
+    moved.and_then(|()| line(format!("Leadership transferred to {}", printable(&member))))
 }

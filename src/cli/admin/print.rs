@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 
 use super::{Error, Result};
-use holdfast_base::types::text::{json, printable};
+use holdfast_base::types::text::{escaped, json, printable};
 use holdfast_messages::pb::mvccpb::KeyValue;
 
 /// What a shell reports for a process that SIGPIPE has ended.
@@ -81,6 +81,11 @@ pub(super) fn json_line(value: &impl serde::Serialize) -> Result {
 
 pub(super) fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
+}
+
+/// A name as part of a line. Scripts that need it exactly use JSON.
+pub(super) fn shown(name: impl AsRef<[u8]>) -> String {
+    escaped(name.as_ref())
 }
 
 pub(super) fn line(bytes: impl AsRef<[u8]>) -> Result {

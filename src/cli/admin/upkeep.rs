@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 
 use super::danger::{Danger, Risky};
 use super::keys::as_in_go;
-use super::print::{Listing, base64, json_line, line};
+use super::print::{Listing, base64, json_line, line, shown};
 use super::{Caller, Connected, Result, wrong};
 use crate::cli::client::Cause;
 use crate::cli::client::endpoints::{CALL_TIMEOUT, smallest_read, unary, with_leader};
@@ -116,7 +116,7 @@ async fn time_to_live(command: Connected<TimeToLive>) -> Result {
         return line(format!("lease {id:016x} already expired"));
     }
     let attached = keys.then(|| {
-        format!(", attached keys([{}])", String::from_utf8_lossy(&found.keys.join(&b' ')))
+        format!(", attached keys([{}])", Vec::from_iter(found.keys.iter().map(shown)).join(" "))
     });
     line(format!(
         "lease {id:016x} granted with TTL({}s), remaining({}s){}",

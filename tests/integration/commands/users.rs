@@ -244,3 +244,26 @@ async fn a_team_lists_its_leases_beside_the_locks_of_another() {
     assert_eq!(listed, format!("found 1 leases\n{lease}\n"));
     assert_has(&note, "not listed");
 }
+
+#[tokio::test]
+async fn a_name_cannot_add_a_line_or_an_escape_code_to_the_output() {
+    let (_cluster, at) = member_with(&["--bcrypt-cost=4"]).await;
+    let shell = Shell::new(at);
+    for line in [
+        "user add NAME:pw --prefix a/",
+        "user get NAME",
+        "user list",
+        "role get NAME",
+        "role list",
+        "role grant-permission NAME read NAME",
+        "role revoke-permission NAME NAME",
+        "user revoke-role NAME NAME",
+        "user grant-role NAME NAME",
+        "role delete NAME",
+        "role add NAME",
+        "user delete NAME",
+    ] {
+        let out = shell.out(&line.replace("NAME", "a\n\x1b[2Jb")).await;
+        assert!(out.contains(r"a\n\x1b[2Jb") && !out.contains('\x1b'), "{line}: {out:?}");
+    }
+}

@@ -8,7 +8,7 @@ use super::calls::{self, ROOT};
 use super::roles::warn_of_prefix;
 use super::users::NewLogin;
 use crate::cli::admin::keys::{as_in_go, with_prefix};
-use crate::cli::admin::print::line;
+use crate::cli::admin::print::{line, shown};
 use crate::cli::admin::{Caller, Connected, Result};
 use crate::cli::client::Cause;
 use crate::cli::notice;
@@ -62,14 +62,14 @@ pub(super) async fn run(command: Connected<Add>) -> Result {
         ..Default::default()
     };
     let mut report = match caller.change("Auth/UserAdd", request).await {
-        Ok(()) => vec![format!("User {name} created")],
+        Ok(()) => vec![format!("User {} created", shown(&name))],
         Err(error) if !error.is(Cause::UserExists) => return Err(error),
         Err(error) if !add.if_missing => {
             return Err(format!("{error}; --if-missing accepts that").into());
         }
         Err(_) => {
             check_password(&mut caller, &name, password).await?;
-            vec![format!("User {name} exists")]
+            vec![format!("User {} exists", shown(&name))]
         }
     };
     // Printing comes last, so that a closed output leaves no user without its rights.
@@ -167,17 +167,17 @@ async fn give_rights(
         calls::permit(caller, name, permission.clone()).await?;
     }
     if !plan.creates && !plan.permissions.is_empty() {
-        report.push(format!("Role {name} updated"));
+        report.push(format!("Role {} updated", shown(name)));
     }
     if plan.grants {
         calls::grant_role(caller, name, name).await?;
-        report.push(format!("Role {name} is granted to user {name}"));
+        report.push(format!("Role {} is granted to user {}", shown(name), shown(name)));
     }
     if backups {
         let found = calls::accounts(caller, name).await?.unwrap_or_default();
         if !found.iter().any(|account| account.may_back_up) {
             calls::allow_backups(caller, name, true).await?;
-            report.push(format!("User {name} may make backups"));
+            report.push(format!("User {} may make backups", shown(name)));
         }
     }
     Ok(())

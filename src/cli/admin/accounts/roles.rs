@@ -6,10 +6,9 @@ use serde_json::{Value, json};
 use super::{Name, Shown, calls};
 use crate::cli::admin::danger::{Danger, Narrowing, Risky};
 use crate::cli::admin::keys::{Span, as_in_go, with_prefix};
-use crate::cli::admin::print::{Listing, base64, json_line, line};
+use crate::cli::admin::print::{Listing, base64, json_line, line, shown};
 use crate::cli::admin::{Connected, Result, wrong};
 use crate::cli::notice;
-use holdfast_base::types::text::escaped;
 use holdfast_messages::pb::authpb::Permission;
 use holdfast_messages::pb::authpb::permission::Type;
 use holdfast_messages::pb::etcdserverpb as pb;
@@ -55,7 +54,7 @@ pub(in crate::cli::admin) async fn role(action: Role) -> Result {
         Role::Add(command) => {
             let (Name { name }, mut caller) = command.open().await?;
             caller.change("Auth/RoleAdd", pb::AuthRoleAddRequest { name: name.clone() }).await?;
-            line(format!("Role {name} created"))
+            line(format!("Role {} created", shown(&name)))
         }
         Role::Delete(command) => {
             let (Risky { own: Name { name }, caution }, mut caller) = command.open().await?;
@@ -64,7 +63,7 @@ pub(in crate::cli::admin) async fn role(action: Role) -> Result {
             caller
                 .change("Auth/RoleDelete", pb::AuthRoleDeleteRequest { role: name.clone() })
                 .await?;
-            line(format!("Role {name} deleted"))
+            line(format!("Role {} deleted", shown(&name)))
         }
         Role::Get(command) => {
             let (Shown { name, listing }, mut caller) = command.open().await?;
@@ -73,7 +72,7 @@ pub(in crate::cli::admin) async fn role(action: Role) -> Result {
                 let permissions = Vec::from_iter(permissions.iter().map(as_json));
                 return json_line(&json!({ "name": name, "permissions": permissions }));
             }
-            line(format!("Role {name}"))?;
+            line(format!("Role {}", shown(&name)))?;
             permissions.iter().map(as_arguments).try_for_each(line)
         }
         Role::List(command) => {
@@ -82,7 +81,7 @@ pub(in crate::cli::admin) async fn role(action: Role) -> Result {
             if listing.is_json() {
                 return json_line(&json!({ "roles": found.roles }));
             }
-            found.roles.iter().try_for_each(line)
+            found.roles.iter().map(shown).try_for_each(line)
         }
         Role::GrantPermission(command) => grant(command).await,
         Role::RevokePermission(command) => revoke(command).await,
@@ -102,7 +101,7 @@ async fn grant(command: Connected<Risky<Grant>>) -> Result {
     let narrowing = Narrowing::Permission { role: &name, range: range.clone(), kind: Some(kind) };
     caution.check(&mut caller, Danger::Rights(narrowing)).await?;
     calls::permit(&mut caller, &name, calls::permission(kind, range)).await?;
-    line(format!("Role {name} updated"))
+    line(format!("Role {} updated", shown(&name)))
 }
 
 async fn revoke(command: Connected<Risky<Revoke>>) -> Result {
@@ -113,12 +112,12 @@ async fn revoke(command: Connected<Risky<Revoke>>) -> Result {
     let (key, range_end) = range;
     let request = pb::AuthRoleRevokePermissionRequest { role: name.clone(), key, range_end };
     caller.change("Auth/RoleRevokePermission", request).await?;
-    line(format!("Role {name} updated"))
+    line(format!("Role {} updated", shown(&name)))
 }
 
 /// Warns of a prefix that probably covers less or more than was meant.
 pub(super) fn warn_of_prefix(prefix: &[u8]) {
-    let shown = escaped(prefix);
+    let shown = shown(prefix);
     if let Some((start, _)) = shown.split_once('*') {
         notice::print(format_args!(
             "warning: * is not a wildcard, so the prefix '{shown}' does not cover '{start}x'; the prefix '{start}' \
@@ -145,9 +144,9 @@ fn as_arguments(permission: &Permission) -> String {
         b"" => String::new(),
         b"\0" => " --from-key".to_owned(),
         end if with_prefix(&permission.key).1 == end => " --prefix".to_owned(),
-        end => format!(" {}", escaped(end)),
+        end => format!(" {}", shown(end)),
     };
     let key =
-        if permission.key[..] <= b"\0"[..] { "''".to_owned() } else { escaped(&permission.key) };
+        if permission.key[..] <= b"\0"[..] { "''".to_owned() } else { shown(&permission.key) };
     format!("  {} {key}{end}", permission.perm_type().as_str_name().to_lowercase())
 }

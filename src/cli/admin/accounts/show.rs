@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{Shown, calls};
-use crate::cli::admin::print::{Listing, json_line, line};
+use crate::cli::admin::print::{Listing, json_line, line, shown};
 use crate::cli::admin::{Connected, Result};
 use crate::cli::notice;
 use crate::cli::table::aligned;
@@ -22,7 +22,8 @@ pub(super) async fn get(command: Connected<Shown>) -> Result {
     if listing.is_json() {
         return json_line(&as_json(&account, has_details));
     }
-    line(format!("User: {}\nRoles: {}", account.name, account.roles.join(" ")))?;
+    let roles = Vec::from_iter(account.roles.iter().map(shown));
+    line(format!("User: {}\nRoles: {}", shown(&account.name), roles.join(" ")))?;
     details(&account).try_for_each(line)
 }
 
@@ -33,7 +34,7 @@ pub(super) async fn list(command: Connected<Listing>) -> Result {
         None if listing.is_json() || listing.is_table() => {
             (calls::plain_accounts(&mut caller).await?, false)
         }
-        None => return calls::user_names(&mut caller).await?.iter().try_for_each(line),
+        None => return calls::user_names(&mut caller).await?.iter().map(shown).try_for_each(line),
     };
     if listing.is_json() {
         let users = Vec::from_iter(accounts.iter().map(|it| as_json(it, has_details)));
@@ -44,7 +45,7 @@ pub(super) async fn list(command: Connected<Listing>) -> Result {
         return line(aligned(&["NAME", "ROLES", "BACKUPS", "OLD PASSWORD"], rows).trim_end());
     }
     // Scripts read one name a line, so the rest goes to standard error.
-    accounts.iter().try_for_each(|account| line(&account.name))?;
+    accounts.iter().try_for_each(|account| line(shown(&account.name)))?;
     let mut notes =
         accounts.iter().flat_map(|it| details(it).map(|text| format!("{}: {text}", it.name)));
     notes.by_ref().take(MAX_NOTES).for_each(notice::print);

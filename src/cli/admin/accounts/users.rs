@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use super::calls::{accounts, allow_backups, grant_role, require_accounts};
 use super::{Name, Shown, add, leases, show};
 use crate::cli::admin::danger::{Danger, Narrowing, Risky};
-use crate::cli::admin::print::{Listing, line};
+use crate::cli::admin::print::{Listing, line, shown};
 use crate::cli::admin::{Caller, Connected, Result, wrong};
 use crate::cli::init::{self, Folder};
 use crate::cli::{duration, notice, password};
@@ -135,7 +135,7 @@ pub(in crate::cli::admin) async fn user(action: User) -> Result {
             caller
                 .change("Auth/UserDelete", pb::AuthUserDeleteRequest { name: name.clone() })
                 .await?;
-            line(format!("User {name} deleted"))
+            line(format!("User {} deleted", shown(&name)))
         }
         User::Get(command) => show::get(command).await,
         User::List(command) => show::list(command).await,
@@ -146,14 +146,14 @@ pub(in crate::cli::admin) async fn user(action: User) -> Result {
         User::GrantRole(command) => {
             let (Pairing { name, role }, mut caller) = command.open().await?;
             grant_role(&mut caller, &name, &role).await?;
-            line(format!("Role {role} is granted to user {name}"))
+            line(format!("Role {} is granted to user {}", shown(&role), shown(&name)))
         }
         User::RevokeRole(command) => {
             let (Risky { own: Pairing { name, role }, caution }, mut caller) =
                 command.open().await?;
             let narrowing = Narrowing::RevokedRole { user: &name, role: &role };
             caution.check(&mut caller, Danger::Rights(narrowing)).await?;
-            let done = format!("Role {role} is revoked from user {name}");
+            let done = format!("Role {} is revoked from user {}", shown(&role), shown(&name));
             caller
                 .change("Auth/UserRevokeRole", pb::AuthUserRevokeRoleRequest { name, role })
                 .await?;
@@ -236,7 +236,9 @@ async fn set_backups(command: Connected<Name>, allowed: bool) -> Result {
     require_accounts(&mut caller, "the permission to make backups").await?;
     allow_backups(&mut caller, &name, allowed).await?;
     match allowed {
-        true => line(format!("User {name} may make backups")),
-        false => line(format!("User {name} may no longer make backups without the role root")),
+        true => line(format!("User {} may make backups", shown(&name))),
+        false => {
+            line(format!("User {} may no longer make backups without the role root", shown(&name)))
+        }
     }
 }
