@@ -238,6 +238,7 @@ stage_manual() {
     e2e "$e2e_of_manual"
     local -a omitted=()
     has "the guide's lines for Docker, ssh and psql" docker busybox sshd || omitted=(--ignore test_remote_work.py)
+    has "the guide's service and container with reap" systemd cgroup2 docker busybox || omitted+=(--ignore test_services.py)
     conformance -m manual "${omitted[@]}"
 }
 

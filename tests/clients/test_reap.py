@@ -44,7 +44,7 @@ def connect(cluster: Cluster, library: str, *launcher: str, **variables: str) ->
 
 def child_of(driver: Driver) -> int:
     pid = driver.process.pid
-    return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+    return int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
 
 
 def notes(folder: Path) -> list[Path]:

@@ -69,6 +69,8 @@ def test_wrong_usage_is_refused_with_its_reason(single: Cluster) -> None:
         "lock job --once 'day-$(date -I)' -- true": "through `sh -c`",
         "lock job --once '${JOB}' -- true": "through `sh -c`",
         "lock job --once '`date -I`' -- true": "through `sh -c`",
+        "lock job --once '$DATE' -- true": "through `sh -c`",
+        "lock job --once %Y-%m-%d -- true": "not expanded",
         "lock job --retry-pause 1s -- true": "--once",
         "lock job --attempts 1 -- true": "--once",
         "lock job --retention 1h -- true": "--once",
@@ -179,20 +181,6 @@ def test_a_shutdown_is_noticed_after_the_job_has_exited(single: Cluster, reaches
     assert wrapper.wait(PATIENCE.get()) == 143
     assert runs(single)[0].items() >= {"state": "failed", "attempt": 1}.items()
     assert not state_of(child)
-
-
-def test_only_a_failed_attempt_loses_its_daemons(single: Cluster, tmp_path: Path) -> None:
-    # The child inherits the lock on the file, and ignores TERM.
-    script = f"exec 9> {tmp_path}/file; flock -n 9 || exit 9; trap '' TERM; "
-    script += "setsid sleep 600 >&- 2>&- & echo $!; [ 0$HOLDFAST_ONCE_ATTEMPT = 03 ]"
-    for flags, code, alive in (("--once 1 --retry-pause 1ms", 0, [0, 0, 1]), ("", 1, [1])):
-        words = ["lock", "job", "--grace=200ms", *flags.split(), "--", "sh", "-c", script]
-        ended = single.holdfast(*words)
-        states = {child: state_of(child) for child in map(int, ended.stdout.split())}
-        for child in filter(states.get, states):
-            os.kill(child, signal.SIGKILL)
-        (tmp_path / "file").unlink()
-        assert (ended.returncode, [bool(it) for it in states.values()]) == (code, alive)
 
 
 def test_a_hung_or_missing_program_is_tried_again(single: Cluster) -> None:

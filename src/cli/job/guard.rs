@@ -11,7 +11,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, getpid, setpgid};
+use rustix::process::{Pid, Signal, getpid, getppid, setpgid};
 use serde::{Deserialize, Serialize};
 
 use super::input::Rewind;
@@ -19,7 +19,7 @@ use super::sentinel::Sentinel;
 use super::stop::{Action, Deadlines, Exit, Stop, StopPolicy};
 use super::system::{Events, System};
 use super::terminal::{Access, Tty};
-use super::{Kind, processes, signals, spawn};
+use super::{Kind, processes, signals, spawn, systemd};
 use crate::cli::boot_time::BootTime;
 
 /// How often the guard looks whether the processes of a failed command have become daemons, which nothing reports.
@@ -88,10 +88,12 @@ pub fn run(
     kind: Kind,
 ) -> io::Result<()> {
     let mask = signals::set_blocked(&signals::full_set());
+    let wrappers_id = getppid();
     let tty = Tty::open().map(Arc::new);
     setpgid(None, None)?;
     let events = system.prepare_guard()?;
     let mut wrapper = Wrapper { socket: BufReader::new(wrapper), line: Vec::new(), is_gone: false };
+    let mut spared = Vec::new();
     while let Some(order) = wrapper.receive() {
         // Other orders were meant for the previous job.
         let Order::Start { variables, deadlines, rewinds, access } = order else { continue };
@@ -101,6 +103,7 @@ pub fn run(
             wrapper.send(&Report::Ended(None));
             break;
         }
+        signals::set_ignored(libc::SIGCHLD, false);
         set_variables(variables);
         // Earlier signals say nothing about this job.
         while events.next_signal().is_some() {}
@@ -115,6 +118,7 @@ pub fn run(
             let lent = lent.clone();
             spawn::spawn(command, mask, move || {
                 system.prepare_command()?;
+                systemd::take_over(wrappers_id)?;
                 send(&socket, &Report::Started(getpid().as_raw_pid()));
                 if let Some(invite) = &invite {
                     invite()?;
@@ -144,6 +148,7 @@ pub fn run(
                     stop: Stop::new(policy, deadlines),
                     ending_signal: None,
                     exit: None,
+                    earlier_daemons: spared,
                     daemons: None,
                     has_reported_protected: false,
                 };
@@ -151,6 +156,7 @@ pub fn run(
                 if guard.exit == Some(Exit::Detaches) {
                     break;
                 }
+                spared = guard.daemons();
             }
             Err(error) => {
                 sentinel.map(Sentinel::finish);
@@ -161,6 +167,9 @@ pub fn run(
         if kind == Kind::Plain {
             break;
         }
+        // A daemon may end during the wait, and whatever has stopped it waits until it is collected.
+        signals::set_ignored(libc::SIGCHLD, true);
+        processes::reap(|_, _| {});
         wrapper.socket.get_ref().set_nonblocking(false)?;
     }
     Ok(())
@@ -196,6 +205,8 @@ struct Guard<'a> {
     ending_signal: Option<i32>,
     /// What the end of the command has meant.
     exit: Option<Exit>,
+    /// The sessions that earlier attempts have left. They are no part of this job.
+    earlier_daemons: Vec<Pid>,
     /// The sessions that are spared, once the others have been signalled. A session whose parent ends only then, as that
     /// of `su -c` does, has not left the job on purpose.
     daemons: Option<Vec<Pid>>,
@@ -249,6 +260,12 @@ impl Guard<'_> {
             _ if child == self.command && self.status.is_none() => changes.push(status),
             _ => drop(self.sentinel.take_if(|it| it.process() == child && !status.stopped())),
         });
+        // Once a session is empty, a process of this job may get its id.
+        if !self.earlier_daemons.is_empty() {
+            let found = self.system.descendants(None, &|_| false).into_iter();
+            let sessions = Vec::from_iter(found.filter_map(|it| processes::session_of(Some(it))));
+            self.earlier_daemons.retain(|it| sessions.contains(it));
+        }
         let stop_signal = changes.last().and_then(|status| status.stopping_signal());
         // The sentinel misses a command that suspends only itself.
         if stop_signal.is_some_and(|signal| signals::STOPPING.contains(&signal)) {
@@ -267,9 +284,7 @@ impl Guard<'_> {
             let reports_signal =
                 status.exit_status().is_some_and(|code| signals::ENDING.contains(&(code - 128)));
             let exit = match self.kind {
-                Kind::Plain if status.signaled() || reports_signal || to_group.is_some() => {
-                    Exit::EndsJob
-                }
+                _ if status.signaled() || reports_signal || to_group.is_some() => Exit::EndsJob,
                 Kind::Attempt if interruption.is_some() => Exit::EndsJob,
                 _ if status.exit_status() != Some(0) => Exit::Fails,
                 _ => Exit::Detaches,
@@ -284,19 +299,25 @@ impl Guard<'_> {
         if self.status.is_none() {
             return false;
         }
-        let has_only_daemons = || self.group.is_none() && self.members(&self.daemons()).is_empty();
-        !self.system.has_leftovers(self.group) || self.spares_daemons() && has_only_daemons()
+        let has_only_daemons = || {
+            let daemons = self.daemons();
+            // `has_leftovers` may have collected the last process of the group.
+            !self.group.is_some_and(processes::has_processes)
+                && (self.spares_daemons() || !daemons.is_empty())
+                && self.members(&daemons).is_empty()
+        };
+        !self.system.has_leftovers(self.group) || has_only_daemons()
     }
 
     /// After a signal or a loss, a daemon looks the same as a worker whose parent has just ended.
     fn spares_daemons(&self) -> bool {
-        self.kind == Kind::Plain && self.exit == Some(Exit::Fails)
+        self.exit == Some(Exit::Fails)
     }
 
     /// The sessions that are spared: those that have no parent in the job's own session.
     fn daemons(&self) -> Vec<Pid> {
         if !self.spares_daemons() {
-            return Vec::new();
+            return self.earlier_daemons.clone();
         }
         self.daemons.clone().unwrap_or_else(|| {
             let own = processes::session_of(None);
@@ -360,7 +381,7 @@ impl Guard<'_> {
                 return pass_to(self.group.map(|it| -it.as_raw_pid()), signal);
             }
             Action::TerminateOthers if self.system.finds_all() => {
-                let mut others = self.members(&[]);
+                let mut others = self.members(&self.earlier_daemons);
                 others.retain(|process| Some(*process) != command);
                 processes::signal(&others, None, TERM)
             }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
 use rustix::event::{PollFd, PollFlags, poll};
@@ -31,7 +31,7 @@ impl System for Linux {
         set_child_subreaper(Some(getpid()))?;
         rustix::thread::set_name(GUARD_NAME)?;
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
-        Ok(Box::new(Descriptors { signals: open_signals()?, timer }))
+        Ok(Box::new(Descriptors { signals: SignalFile::open()?, timer }))
     }
 
     /// This ends at least the command if the wrapper and the guard are killed together.
@@ -62,19 +62,14 @@ impl System for Linux {
 }
 
 struct Descriptors {
-    signals: File,
+    signals: SignalFile,
     /// It also expires while the machine is suspended.
     timer: OwnedFd,
 }
 
 impl Events for Descriptors {
     fn next_signal(&self) -> Option<(i32, Option<Pid>)> {
-        let mut bytes = [0; size_of::<libc::signalfd_siginfo>()];
-        (&self.signals).read_exact(&mut bytes).ok()?;
-        // SAFETY: the kernel has written this structure, which consists of integers.
-        let info: libc::signalfd_siginfo = unsafe { std::mem::transmute(bytes) };
-        let sender = Pid::from_raw(info.ssi_pid.cast_signed().max(0));
-        Some((info.ssi_signo.cast_signed(), sender))
+        self.signals.next()
     }
 
     fn wait(&self, socket: Option<&UnixStream>, time: BootTime) -> io::Result<()> {
@@ -90,13 +85,34 @@ impl Events for Descriptors {
     }
 }
 
-/// A file from which all blocked signals can be read.
-fn open_signals() -> io::Result<File> {
-    // SAFETY: the set is initialized, and the new descriptor has no other owner.
-    unsafe {
-        match libc::signalfd(-1, &signals::full_set(), libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) {
-            -1 => Err(io::Error::last_os_error()),
-            descriptor => Ok(File::from_raw_fd(descriptor)),
+/// A file from which a process reads the signals that it blocks. After a fork, each process reads its own.
+pub struct SignalFile(File);
+
+impl SignalFile {
+    pub fn open() -> io::Result<SignalFile> {
+        let flags = libc::SFD_CLOEXEC | libc::SFD_NONBLOCK;
+        // SAFETY: the set is initialized, and the new descriptor has no other owner.
+        unsafe {
+            match libc::signalfd(-1, &signals::full_set(), flags) {
+                -1 => Err(io::Error::last_os_error()),
+                descriptor => Ok(SignalFile(File::from_raw_fd(descriptor))),
+            }
         }
+    }
+
+    /// Takes a pending signal, with its sender if that is a process.
+    pub fn next(&self) -> Option<(i32, Option<Pid>)> {
+        let mut bytes = [0; size_of::<libc::signalfd_siginfo>()];
+        (&self.0).read_exact(&mut bytes).ok()?;
+        // SAFETY: the kernel has written this structure, which consists of integers.
+        let info: libc::signalfd_siginfo = unsafe { std::mem::transmute(bytes) };
+        let sender = Pid::from_raw(info.ssi_pid.cast_signed().max(0));
+        Some((info.ssi_signo.cast_signed(), sender))
+    }
+}
+
+impl AsFd for SignalFile {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 }

@@ -16,7 +16,7 @@
 mod guard;
 mod input;
 #[cfg(target_os = "linux")]
-mod linux;
+pub(super) mod linux;
 #[cfg(any(not(target_os = "linux"), debug_assertions))]
 mod portable;
 pub(super) mod processes;
@@ -26,6 +26,7 @@ mod spawn;
 mod state;
 mod stop;
 mod system;
+pub(super) mod systemd;
 mod terminal;
 #[cfg(target_os = "linux")]
 pub(super) mod tree;
@@ -40,12 +41,11 @@ pub use stop::{OnLost, StopPolicy};
 pub use terminal::end_as_interrupted;
 pub use wrapper::Job;
 
-/// Decides which processes a command that has failed may leave running.
+/// Whether a job can run again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Daemons, which have left it for a session of their own.
     Plain,
-    /// None. The next attempt of `--once` would start them again.
+    /// An attempt of `--once`, which may be followed by another. It is no success if it was interrupted.
     Attempt,
 }
 

@@ -1,5 +1,6 @@
 //! The signals that the wrapper passes on, and those that it was started to ignore.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,9 +10,11 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use libc::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
+use rustix::process::{getpid, getppid};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::processes;
 use crate::cli::notice;
 
 /// The signals that end a wait, or a hold without a job.
@@ -86,10 +89,20 @@ pub fn in_background<T>(work: impl FnOnce() -> T) -> T {
 
 /// The signals that are passed on to the job.
 pub fn passed() -> impl Iterator<Item = i32> {
-    let all = ENDING.into_iter().chain([SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH]);
+    // systemd's watchdog sends ABRT, for a core dump of the program.
+    let all = ENDING.into_iter().chain([SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH, libc::SIGABRT]);
     #[cfg(target_os = "linux")]
     let all = all.chain([libc::SIGPWR]).chain(libc::SIGRTMIN()..=libc::SIGRTMAX());
     all.filter(|signal| !was_ignored(*signal))
+}
+
+/// How long a wrapper holds a signal back, so that a second copy merges with it.
+///
+/// A parent that leads the process group may signal first its child and then that group, as `timeout` does. Without a
+/// wrapper the two nearly always merge, but a wrapper that wakes up can take the processor from the sender between them.
+pub fn merge_time() -> Duration {
+    let has_leading_parent = getppid().is_some_and(|it| processes::group_of(getpid()) == Some(it));
+    if has_leading_parent { Duration::from_millis(100) } else { Duration::ZERO }
 }
 
 /// Receives the [`passed`] signals. They no longer end this process by themselves.
@@ -100,6 +113,8 @@ pub struct Signals {
     /// How long TERM is kept from a running job.
     drain: Duration,
     drain_end: Option<Instant>,
+    /// The signals for the job that wait for the end of their [`merge_time`], each at most once.
+    merging: VecDeque<(i32, Instant)>,
 }
 
 impl Signals {
@@ -112,12 +127,32 @@ impl Signals {
             last_ending: None,
             drain,
             drain_end: None,
+            merging: VecDeque::new(),
         })
     }
 
-    /// The next signal to pass to a running job. TERM comes only at the end of the drain. A second one does not shorten
-    /// that, because `timeout` and other supervisors send two at once.
+    /// Discards the signals that were meant for an earlier attempt.
+    pub fn begin_job(&mut self) {
+        self.merging.clear();
+    }
+
+    /// The next signal to pass to a running job.
     pub async fn next_for_job(&mut self) -> i32 {
+        loop {
+            let due = OptionFuture::from(self.merging.front().map(|(_, at)| sleep_until(*at)));
+            let signal = tokio::select! {
+                biased;
+                signal = self.next_after_drain() => signal,
+                Some(()) = due => return self.merging.pop_front().expect("it is due").0,
+            };
+            if self.merging.iter().all(|(earlier, _)| *earlier != signal) {
+                self.merging.push_back((signal, sleep(merge_time()).deadline()));
+            }
+        }
+    }
+
+    /// TERM comes only at the end of the drain. A second one does not shorten that, because supervisors may send two.
+    async fn next_after_drain(&mut self) -> i32 {
         loop {
             let drain_end = OptionFuture::from(self.drain_end.map(sleep_until));
             let signal = tokio::select! {

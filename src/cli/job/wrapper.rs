@@ -20,7 +20,9 @@ use super::guard::{self, KILL_PAUSES, Order, Report};
 use super::input::{Input, Rewind, UsedUp};
 use super::system::{self, System};
 use super::terminal::{Access, Terminal};
-use super::{HoldState, Kind, Outcome, Signals, StopPolicy, processes, signals, wait_until};
+use super::{
+    HoldState, Kind, Outcome, Signals, StopPolicy, processes, signals, systemd, wait_until,
+};
 use crate::cli::notice;
 
 /// A job that can be started. If this is dropped, the guard ends.
@@ -38,6 +40,7 @@ pub struct Job {
     is_guarded: bool,
     /// As the first run has found it.
     input: Option<Input>,
+    is_running: watch::Sender<bool>,
 }
 
 impl Job {
@@ -75,6 +78,7 @@ impl Job {
                     detached: None,
                     is_guarded: true,
                     input: None,
+                    is_running: watch::Sender::new(false),
                 })
             }
         }
@@ -97,6 +101,11 @@ impl Job {
         })
     }
 
+    /// Returns a task that notifies systemd's watchdog whenever the job does not run.
+    pub fn watchdog(&self) -> impl Future<Output = ()> + use<> {
+        systemd::feed_watchdog(self.is_running.subscribe())
+    }
+
     /// Waits until the guard has ended, or cannot be observed. The job can then no longer be run.
     pub async fn guard_ended(&self) -> io::Error {
         let read = async { UnixStream::from_std(self.socket.try_clone()?)?.read(&mut [0]).await };
@@ -105,7 +114,7 @@ impl Job {
     }
 
     /// Runs the job with `variables` added or removed, and stops it when `state` requires that. On return no process
-    /// of the job runs, except those that outlive a successful command. [`Kind`] decides which outlive a failed one.
+    /// of the job runs, except those that outlive a successful command, and the daemons of a failed one.
     pub async fn run(
         &mut self,
         variables: Vec<(String, Option<String>)>,
@@ -134,6 +143,8 @@ impl Job {
             is_detached: false,
             interruption: None,
         };
+        signals.begin_job();
+        self.is_running.send_replace(true);
         let reported = tokio::select! {
             biased;
             reported = progress.follow(reports, &state) => reported,
@@ -143,6 +154,7 @@ impl Job {
                 None
             }
         };
+        self.is_running.send_replace(false);
         self.is_guarded = reported.is_some() && !progress.is_detached;
         self.detached = progress.command.filter(|_| progress.is_detached);
         let outcome = match reported {
@@ -166,8 +178,8 @@ impl Job {
         if progress.is_lost { Outcome::Lost } else { outcome }
     }
 
-    /// Makes sure that no process of a failed attempt is left, and returns whether the job can run again. The guard
-    /// has stopped them all, unless it took the attempt for a success before it received the order to stop.
+    /// Makes sure that a failed attempt has left only daemons, and returns whether the job can run again. The guard
+    /// has stopped the rest, unless it took the attempt for a success before it received the order to stop.
     pub async fn clear_failed(&self) -> bool {
         if !self.is_guarded {
             self.kill_all(self.detached).await;

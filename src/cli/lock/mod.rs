@@ -5,6 +5,7 @@ pub mod handle;
 mod once;
 mod options;
 mod place;
+mod template;
 mod variables;
 
 use std::io::{self, IsTerminal};
@@ -76,6 +77,7 @@ fn run(wanted: &Wanted, options: &HoldOptions, drain: Duration) -> ExitCode {
     let code = run_single_threaded(async {
         let prepared = job.transpose().and_then(|job| {
             job.as_ref().map(Job::reaper).transpose()?.map(tokio::spawn);
+            job.as_ref().map(Job::watchdog).map(tokio::spawn);
             Ok((job, Signals::new(drain)?))
         });
         ExitCode::from(match prepared {

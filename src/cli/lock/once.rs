@@ -83,20 +83,6 @@ fn parse_attempts(text: &str) -> Result<Attempts, String> {
     }
 }
 
-/// Refuses an id that was written for a shell, but has passed through none.
-pub fn check_expanded(id: &str) -> Result<(), String> {
-    let has_pair = |(open, close): (&str, char)| {
-        id.split_once(open).is_some_and(|(_, rest)| rest.contains(close))
-    };
-    if [("$(", ')'), ("${", '}'), ("`", '`')].into_iter().any(has_pair) {
-        return Err(format!(
-            "--once: the id {id:?} was not expanded, so the job would run once and never again; \
-             run this line through `sh -c`, or under Kubernetes use a variable that `env` defines, such as the Job's name"
-        ));
-    }
-    Ok(())
-}
-
 /// How a wait has ended well.
 #[allow(clippy::large_enum_variant, reason = "it is only returned, never stored")]
 pub enum Admission {

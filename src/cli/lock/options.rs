@@ -7,6 +7,7 @@ use clap::{Args, value_parser};
 use holdfast_common::once::Plan;
 
 use super::once::{self, OnceOptions};
+use super::template;
 use crate::cli::cluster::ClusterOptions;
 use crate::cli::duration;
 use crate::cli::job::{OnLost, StopPolicy};
@@ -135,7 +136,7 @@ impl LockOptions {
         if let Some(plan) = self.once.plan(&self.name) {
             self.check_flags_for_once()?;
             plan.check().map_err(|error| format!("--once: {error}"))?;
-            once::check_expanded(&plan.id)?;
+            template::check_expanded(&plan.id)?;
             let max_age = self.once.max_age(&plan)?;
             return Ok(Wanted { names, mode: Mode::Once(plan), max_age });
         }
@@ -213,7 +214,7 @@ ETCDCTL_USER, ETCDCTL_PASSWORD and HOLDFAST_PASSWORD_FILE are removed, unless yo
 Signals are passed on to the command. Stopping a process means SIGTERM, then SIGKILL after --grace.
   The command succeeds         The lock is released, and processes that it has left continue.
   The command fails            Its other processes get --grace to finish, and are then stopped.
-                               A daemon that has left by setsid continues, except with --once.
+                               A daemon that has left by setsid continues.
   A signal ends the command    All other processes are stopped.
   SIGTERM, --max-time, yield   The command gets SIGTERM, and may stop its own workers. They get SIGTERM
                                when it ends, or shortly before --grace is over. lock --drain delays that.

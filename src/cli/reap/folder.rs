@@ -95,7 +95,16 @@ impl Folder {
     /// Creates what is missing. The error is a text for the user.
     pub fn open(dir: &Path) -> Result<Folder, String> {
         let folder = Folder(dir.join("holdfast-reap"));
-        folder.prepare().map_err(|error| format!("cannot use {}: {error}", folder.0.display()))?;
+        folder.prepare().map_err(|error| {
+            let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+            let advice =
+                "; give the folder to this user, and for a Docker volume do that in the image";
+            format!(
+                "cannot use {}: {error}{}",
+                folder.0.display(),
+                if is_denied { advice } else { "" }
+            )
+        })?;
         Ok(folder)
     }
 

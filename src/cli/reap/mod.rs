@@ -3,6 +3,7 @@
 //! ```text
 //! reap        starts the program, and ends what it leaves behind             program.rs
 //!   program   its library notes each of its leases as a file in the folder   folder.rs
+//!   witness   two of them show which signals the program has already         witness.rs
 //! reap        after the proof and the delay, ends those leases               free.rs
 //! ```
 //!
@@ -20,6 +21,8 @@ mod free;
 mod program;
 #[cfg(target_os = "linux")]
 mod scope;
+#[cfg(target_os = "linux")]
+mod witness;
 
 use std::ffi::OsString;
 use std::path::PathBuf;

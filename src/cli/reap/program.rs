@@ -1,10 +1,12 @@
-//! Runs the program as the only child of this process, which adopts the orphans among its descendants.
+//! Runs the program as a child of this process, which adopts the orphans among its descendants.
 //!
-//! Both are in one process group, so the terminal and a shell's job control treat them as one program.
+//! Both are in one process group, so the terminal, a shell's job control and a supervisor reach the program directly, also
+//! with KILL and STOP. Only the signals for this process alone are passed on.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
-use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, ExitStatus};
 use std::thread::sleep;
@@ -14,9 +16,11 @@ use rustix::io::{Errno, FdFlags, fcntl_setfd};
 use rustix::process::{self, Pid, Signal, WaitId, WaitIdOptions};
 
 use super::folder::{Doubt, Folder, Run};
+use super::witness::Inbox;
 use super::{Options, free};
 use crate::cli::boot_time::BootTime;
-use crate::cli::job::{self, processes, signals, tree};
+use crate::cli::job::linux::SignalFile;
+use crate::cli::job::{self, processes, signals, systemd, tree};
 use crate::cli::{notice, run_single_threaded};
 use holdfast_base::mutant;
 
@@ -36,7 +40,7 @@ pub fn run(options: &Options) -> ExitCode {
         // A shell has left them, as for `2> >(tee log)`. They are not the program's, so a new process takes over.
         let mut words = Vec::from_iter(std::env::args_os());
         words[0] = "/proc/self/exe".into();
-        supervise(&words, None, block_signals())
+        Program::start(&words, None, block_signals()).map(Program::supervise)
     } else {
         run_and_reap(options)
     };
@@ -66,9 +70,11 @@ fn run_and_reap(options: &Options) -> io::Result<ExitStatus> {
             notice::print(format_args!(
                 "warning: after a crash, locks will stay for their TTL: {error}"
             ));
-            return supervise(&options.program, None, mask);
+            return Program::start(&options.program, None, mask).map(Program::supervise);
         }
     };
+    // Before the thread, whose descriptors the witnesses would inherit.
+    let program = Program::start(&options.program, Some(&run), mask);
     let (earlier, cluster) = (folder.clone(), options.cluster.clone());
     let background = std::thread::Builder::new().spawn(move || {
         run_single_threaded(async {
@@ -79,7 +85,7 @@ fn run_and_reap(options: &Options) -> io::Result<ExitStatus> {
     if let Err(error) = background {
         notice::print(format_args!("cannot free the locks of earlier runs: {error}"));
     }
-    let ended = supervise(&options.program, Some(&run), mask);
+    let ended = program.map(Program::supervise);
     if !end_descendants() {
         // As process 1, this must keep the descriptor until it exits.
         free::report_doubt(&folder, &run.tag, &Doubt::Running);
@@ -115,72 +121,112 @@ fn prepare(options: &Options) -> Result<(Folder, Run), String> {
     Ok((folder, run.map_err(|error| format!("cannot use {}: {error}", options.dir.display()))?))
 }
 
-/// All signals but those with which a terminal stops the whole process group.
-fn handled_signals() -> libc::sigset_t {
-    let mut set = signals::full_set();
-    for signal in signals::STOPPING {
-        // SAFETY: the set is initialized.
-        unsafe { libc::sigdelset(&mut set, signal) };
-    }
-    set
-}
-
 /// Returns the signals that were blocked before.
 fn block_signals() -> libc::sigset_t {
-    signals::set_blocked(&handled_signals())
+    signals::set_blocked(&signals::full_set())
 }
 
-/// Starts `words` with the signal `mask`, and passes signals on until that process ends.
-fn supervise(
+/// The running program.
+struct Program {
+    process: Pid,
+    inbox: Inbox,
+}
+
+impl Program {
+    /// Starts `words` with the signal `mask`.
+    fn start(words: &[OsString], run: Option<&Run>, mask: libc::sigset_t) -> io::Result<Program> {
+        let (signals, (mut socket, childs_socket)) = (SignalFile::open()?, UnixStream::pair()?);
+        let parent = process::getpid();
+        // SAFETY: the only other thread is that of `notice`, which takes no lock that the child needs.
+        let process = match unsafe { libc::fork() } {
+            -1 => return Err(io::Error::last_os_error()),
+            0 => {
+                let Err(error) = become_program(words, run, mask, parent, &childs_socket);
+                // This fails only if the parent has ended.
+                _ = (&childs_socket)
+                    .write_all(&error.raw_os_error().unwrap_or(libc::EINVAL).to_ne_bytes());
+                // SAFETY: the child must not return into the code of reap.
+                unsafe { libc::_exit(1) }
+            }
+            id => Pid::from_raw(id).expect("it is positive"),
+        };
+        drop(childs_socket);
+        // An earlier witness could report a signal that the program has missed, and a later one miss a signal that the
+        // program has handled. So the child waits for them.
+        let (inbox, mut error) = (Inbox::new(signals), [0; size_of::<i32>()]);
+        match socket.write_all(&[0]).and_then(|()| socket.read_exact(&mut error)) {
+            Ok(()) => Err(io::Error::from_raw_os_error(i32::from_ne_bytes(error))),
+            // The child has closed its socket by running the program, or by ending.
+            Err(_) => Ok(Program { process, inbox }),
+        }
+    }
+
+    /// Passes signals on until the program ends.
+    fn supervise(mut self) -> ExitStatus {
+        let (mut ended, mut is_stopped, mut stop_signal) = (None, false, None);
+        loop {
+            processes::reap(|process, status| match status.stopped() {
+                _ if process != self.process => {}
+                true => is_stopped = true,
+                false => ended = Some(ExitStatus::from_raw(status.as_raw())),
+            });
+            if let Some(status) = ended {
+                return status;
+            }
+            let continued = WaitIdOptions::CONTINUED | WaitIdOptions::NOHANG;
+            is_stopped &= matches!(process::waitid(WaitId::Pid(self.process), continued), Ok(None));
+            // A shell waits for this process to stop. But it must run while a program that handles the signal does.
+            if let Some(signal) = stop_signal.take_if(|_| is_stopped) {
+                raise(signal);
+            }
+            for ((signal, sender), is_for_group) in self.inbox.receive() {
+                if signals::STOPPING.contains(&signal) {
+                    stop_signal = Some(signal);
+                } else if signal == libc::SIGCONT {
+                    stop_signal = None;
+                }
+                self.pass_on(signal, sender, is_for_group);
+            }
+        }
+    }
+
+    fn pass_on(&self, signal: i32, sender: Option<Pid>, is_for_group: bool) {
+        let own = process::getpid();
+        let has_it = is_for_group && processes::group_of(self.process) == processes::group_of(own);
+        // A write to a closed pipe counts as a signal from this process.
+        let is_from_inside = sender == Some(self.process) || sender == Some(own);
+        if !has_it && !is_from_inside && signal != libc::SIGCHLD {
+            // SAFETY: the call takes only numbers. The child is not collected, so its id is still its own.
+            unsafe { libc::kill(self.process.as_raw_pid(), signal) };
+        }
+    }
+}
+
+/// Runs in the new process, and replaces it by `words` once `parent` has written a byte to `socket`.
+fn become_program(
     words: &[OsString],
     run: Option<&Run>,
     mask: libc::sigset_t,
-) -> io::Result<ExitStatus> {
+    parent: Pid,
+    mut socket: &UnixStream,
+) -> io::Result<Infallible> {
+    // This passes on KILL.
+    process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    if process::getppid() != Some(parent) {
+        return Err(Errno::SRCH.into());
+    }
+    socket.read_exact(&mut [0])?;
+    systemd::take_over(Some(parent))?;
+    run.map(|run| fcntl_setfd(&run.descriptor, FdFlags::empty())).transpose()?;
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]).envs(run.map(|run| ("HOLDFAST_REAP", run.variable())));
-    let descriptor = run.map(|run| run.descriptor.as_raw_fd());
-    let parent = process::getpid();
-    let before_exec = move || {
-        // This passes on KILL.
-        process::set_parent_process_death_signal(Some(Signal::KILL))?;
-        if process::getppid() != Some(parent) {
-            return Err(Errno::SRCH.into());
-        }
+    let restore_signals = move || {
         signals::ALL.for_each(|signal| signals::set_ignored(signal, signals::was_ignored(signal)));
         signals::set_blocked(&mask);
-        // SAFETY: `run` keeps the descriptor open.
-        let descriptor = descriptor.map(|number| unsafe { BorrowedFd::borrow_raw(number) });
-        Ok(descriptor.map_or(Ok(()), |it| fcntl_setfd(it, FdFlags::empty()))?)
+        Ok(())
     };
-    // SAFETY: these are plain system calls, and nothing is allocated.
-    let child = Pid::from_child(&unsafe { command.pre_exec(before_exec) }.spawn()?);
-    let (handled, mut ended) = (handled_signals(), None);
-    loop {
-        processes::reap(|process, status| {
-            if process == child && !status.stopped() {
-                ended = Some(ExitStatus::from_raw(status.as_raw()));
-            }
-        });
-        if let Some(status) = ended {
-            return Ok(status);
-        }
-        // SAFETY: all zeros are a valid `siginfo_t`, and the set is initialized. Its sender is a plain number.
-        let (signal, is_from_kernel, sender) = unsafe {
-            let mut info = std::mem::zeroed();
-            let signal = libc::sigwaitinfo(&handled, &mut info);
-            (signal, info.si_code == libc::SI_KERNEL, info.si_pid())
-        };
-        let is_for_program = match signal {
-            -1 | libc::SIGCHLD | libc::SIGPIPE => false,
-            // The terminal has sent it to the whole process group.
-            libc::SIGINT | libc::SIGQUIT | libc::SIGWINCH if is_from_kernel => false,
-            _ => sender != child.as_raw_pid(),
-        };
-        if is_for_program {
-            // SAFETY: the call takes only numbers. The child is not collected, so its id is still its own.
-            unsafe { libc::kill(child.as_raw_pid(), signal) };
-        }
-    }
+    // SAFETY: these are plain system calls.
+    Err(unsafe { command.pre_exec(restore_signals) }.exec())
 }
 
 /// Returns whether this process has no child left, and so no descendant.
@@ -218,11 +264,17 @@ fn end_by(signal: i32) {
     // The core dump that matters is the program's. At worst there is a second one.
     _ = process::set_dumpable_behavior(process::DumpableBehavior::NotDumpable);
     signals::set_ignored(signal, false);
+    raise(signal);
+}
+
+/// Lets `signal` take its effect on this process, which blocks all signals.
+fn raise(signal: i32) {
     let mut others = signals::full_set();
     // SAFETY: the set is initialized, and `raise` takes only a number.
     unsafe {
         libc::sigdelset(&mut others, signal);
-        signals::set_blocked(&others);
         libc::raise(signal);
     }
+    signals::set_blocked(&others);
+    block_signals();
 }

@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use super::*;
 
-/// The members, the workers, and `reap` for three of those.
-const PROCESSES: usize = 3 + 11 + 3;
+/// The members, the workers, and `reap` with its two witnesses for three of those.
+const PROCESSES: usize = 3 + 11 + 3 * 3;
 
 /// Starts a demo whose folder is in `parent`. Returns it with the URL of the member that serves its page.
 async fn start(parent: &Path) -> (Running, String) {
@@ -65,7 +65,7 @@ async fn a_demo_survives_its_leader_shows_a_paused_holder_expire_and_leaves_noth
         // A holder may release just before it crashes.
         loop {
             order(&mut demo, "c", "Crashed").await;
-            let has_ended = async || (remains(parent.path()) < PROCESSES).then_some(());
+            let has_ended = async || (remains(parent.path()) == PROCESSES + 1 - 4).then_some(());
             eventually(LIMIT, "the worker and its reap have ended", has_ended).await;
             let history = run(&url, &["locks", "history", "billing"]).await.stdout;
             order(&mut demo, "r", "Running again").await;

@@ -22,8 +22,8 @@ use tokio::process::Command;
 use tower::ServiceExt;
 
 use crate::{
-    Proxy, Running, WAITS, code, holdfast, is_portable, member, program, queued, revoke, run,
-    signal,
+    LIMIT, Proxy, Running, WAITS, code, holdfast, is_portable, member, program, queued, revoke,
+    run, signal,
 };
 
 /// Prints its key and the id of its parent, and runs the script `$1` in each place that a process can go to: the
@@ -319,6 +319,54 @@ async fn what_a_failed_attempt_leaves_is_gone_before_the_next() {
 }
 
 #[tokio::test]
+async fn the_daemon_of_a_failed_attempt_outlives_the_next_however_that_ends() {
+    if is_portable() {
+        return;
+    }
+    let (cluster, at) = member().await;
+    // Each attempt starts a daemon, which prints the attempt's number once the file $0 is removed.
+    let script = r#"(setsid sh -c 'echo $ETCD_LOCK_KEY $HOLDFAST_ONCE_ATTEMPT
+        while [ -e "$0" ]; do sleep 0.05; done; echo $HOLDFAST_ONCE_ATTEMPT' "$0" &)
+        trap 'exit 3' USR1; trap 'kill -KILL $$' USR2; echo ready; while sleep 0.05; do :; done"#;
+    let ends = async |(name, code, expected): (&str, i32, &[&str])| {
+        let flags = ["--once=1", "--attempts=2", "--retry-pause=1ms", "--ttl=1h", "--grace=1h"];
+        let words = [&["lock", name][..], &flags, &["--", "sh", "-c", script]].concat();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut running = Running::without_input(holdfast(&at, &words).arg(file.path()));
+        let mut key = String::new();
+        for attempt in [" 1", " 2"] {
+            let lines = [running.line().await.unwrap(), running.line().await.unwrap()];
+            key = lines.iter().find_map(|it| it.strip_suffix(attempt)).unwrap().to_owned();
+            if attempt == " 1" {
+                signal(&running.child, Signal::USR1);
+            }
+        }
+        match name {
+            "fails" => signal(&running.child, Signal::USR1),
+            "crashes" => signal(&running.child, Signal::USR2),
+            "stopped" => signal(&running.child, Signal::TERM),
+            _ => revoke(&cluster.channel(0), &key).await,
+        }
+        let ended = tokio::time::timeout(LIMIT, running.child.wait()).await.expect("it ends");
+        assert_eq!(ended.unwrap().code(), Some(code), "{name}");
+        drop(file);
+        let mut survivors = Vec::new();
+        while let Some(line) = running.line().await {
+            survivors.push(line);
+        }
+        survivors.sort();
+        assert_eq!(survivors, expected, "{name}");
+    };
+    let cases: [(_, _, &[_]); 4] = [
+        ("fails", 3, &["1", "2"]),
+        ("crashes", 137, &["1"]),
+        ("stopped", 143, &["1"]),
+        ("lost", 74, &["1"]),
+    ];
+    join_all(cases.map(ends)).await;
+}
+
+#[tokio::test]
 #[ignore = "needs root"]
 async fn a_process_that_may_not_be_signalled_is_reported_and_awaited() {
     let (_cluster, at) = member().await;
@@ -356,7 +404,7 @@ async fn a_process_that_the_wrapper_has_inherited_is_not_part_of_the_job() {
 #[tokio::test]
 async fn each_signal_is_passed_on_once_and_does_not_end_a_job_that_handles_it() {
     let (cluster, at) = member().await;
-    let script = r#"for name in HUP QUIT USR1 USR2 WINCH ALRM; do trap "echo $name" $name; done
+    let script = r#"for name in HUP QUIT USR1 USR2 WINCH ALRM ABRT; do trap "echo $name" $name; done
         trap 'echo TERM; exit 0' TERM; echo $ETCD_LOCK_KEY
         for i in $(seq 600); do sleep 0.05 & wait; done"#;
     let mut running = Running::spawn(&at, &["lock", "a", "--grace=0", "--", "sh", "-c", script]);
@@ -371,6 +419,7 @@ async fn each_signal_is_passed_on_once_and_does_not_end_a_job_that_handles_it() 
         (Signal::USR2, "USR2"),
         (Signal::WINCH, "WINCH"),
         (Signal::ALARM, "ALRM"),
+        (Signal::ABORT, "ABRT"),
     ] {
         signal(&running.child, sent);
         running.expect_line(name).await;

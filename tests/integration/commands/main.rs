@@ -22,6 +22,8 @@ mod reap;
 mod restores;
 mod saves;
 mod secrets;
+#[cfg(target_os = "linux")]
+mod services;
 mod terminal;
 mod transfers;
 mod usage;
@@ -122,8 +124,12 @@ impl Running {
     }
 
     fn start(command: &mut Command) -> Running {
-        let mut child =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the program runs");
+        Running::without_input(command.stdin(Stdio::piped()))
+    }
+
+    /// Leaves the standard input as `command` has it. `--once` does not retry a job that has a pipe.
+    fn without_input(command: &mut Command) -> Running {
+        let mut child = command.stdout(Stdio::piped()).spawn().expect("the program runs");
         let stdout = child.stdout.take().expect("it is piped");
         Running { child, lines: BufReader::new(stdout).lines() }
     }

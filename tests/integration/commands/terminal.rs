@@ -139,6 +139,24 @@ async fn a_program_under_reap_reads_the_terminal_and_gets_ctrl_c() {
     assert_eq!(terminal.interrupt().await, Some(128 + libc::SIGINT));
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_program_under_reap_is_suspended_and_continued_by_its_shell() {
+    let (cluster, at) = member().await;
+    let script = format!(
+        r#"set -m; "$HOLDFAST" reap {} -- sh -c 'echo asks; read -r name; echo hello $name; exit 7'
+        echo suspended with $?; fg"#,
+        cluster.dir().display()
+    );
+    let mut terminal = Terminal::script(&at, &script);
+    terminal.shows("asks").await;
+    terminal.type_keys(b"\x1a");
+    terminal.shows(&format!("suspended with {}", 128 + libc::SIGTSTP)).await;
+    terminal.type_keys(b"alice\n");
+    terminal.shows("hello alice").await;
+    assert_eq!(terminal.code().await, Some(7));
+}
+
 /// Prints whether its group is in the foreground, as Ansible checks before it asks.
 const PLACE: &str = r#"sh -c 'read -r _ _ _ _ own _ _ first _ < /proc/$$/stat
     [ $own = $first ] && echo in the foreground || echo in the background'"#;

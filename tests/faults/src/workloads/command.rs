@@ -186,7 +186,7 @@ impl Client {
                 // The job may have been stopped because of a fault of the cluster.
                 let is_running = child.try_wait()?.is_none();
                 let target = match disturbance {
-                    Disturbance::Crash | Disturbance::Stop if is_reaped => only_child(child.id()),
+                    Disturbance::Crash | Disturbance::Stop if is_reaped => first_child(child.id()),
                     _ => Some(Pid::from_child(&child)),
                 };
                 if is_running && target.is_some_and(|it| disturb(disturbance, it, guard).is_ok()) {
@@ -217,9 +217,9 @@ impl Client {
     }
 }
 
-fn only_child(parent: u32) -> Option<Pid> {
+fn first_child(parent: u32) -> Option<Pid> {
     let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok()?;
-    Pid::from_raw(children.trim().parse().ok()?)
+    Pid::from_raw(children.split_whitespace().next()?.parse().ok()?)
 }
 
 fn disturb(disturbance: Disturbance, wrapper: Pid, guard: Pid) -> rustix::io::Result<()> {
