@@ -3,6 +3,7 @@
 Only paths, addresses and the login differ from the manual, unless a test names a flag.
 """
 
+import itertools
 import json
 import re
 import signal
@@ -11,6 +12,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
@@ -112,6 +114,52 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 def test_the_readme_has_the_line_of_the_guide() -> None:
     (line,) = CRON_LINE.findall((ROOT / "README.md").read_text())
     assert CRON_LINE.findall(GUIDE) == [line]
+
+
+def ticks(schedule: str) -> Iterator[datetime]:
+    """When cron starts `schedule`, from Christmas on. The ISO year changes after the other."""
+
+    def allows(field: str, value: int) -> bool:
+        if field.startswith("*"):
+            return value % int(field[2:] or 1) == 0
+        spans = (it.split("-") for it in field.split(","))
+        return any(int(span[0]) <= value <= int(span[-1]) for span in spans)
+
+    for minute in itertools.count(step=5):
+        at = datetime(2026, 12, 25, tzinfo=UTC) + timedelta(minutes=minute)
+        values = (at.minute, at.hour, at.day, at.month, at.isoweekday() % 7)
+        if all(map(allows, schedule.split(), values)):
+            yield at
+
+
+@pytest.mark.quick
+def test_each_period_has_one_id_of_its_own_and_a_fitting_age(tmp_path: Path) -> None:
+    rows = re.findall(r"^\| .* \| `(.*)` \| `(.*)` \| `(\d+)(.)` \|$", PAGE, re.M)
+    assert len(rows) == PAGE.count("| `$(date") > 0
+    # The clock shows $NOW. A relative time counts from there.
+    date = 'd=; for a; do [ "$p" = -d ] && d=$a; p=$a; done; case $d in @*) ;; *)\n'
+    date += 'set -- "$@" -d "$NOW $d"; esac; exec /bin/date "$@"'
+    (tmp_path / "date").write_text(f"#!/bin/sh\n{date}\n")
+    (tmp_path / "date").chmod(0o755)
+
+    def id_at(written: str, at: datetime) -> str:
+        assert "%" not in written.replace("\\%", ""), "cron ends the command there"
+        line = f"printf '[%s]' {written}".replace("\\%", "%")
+        variables = {"PATH": str(tmp_path), "TZ": "UTC", "NOW": f"{at:%F %T} UTC"}
+        (word,) = re.findall(
+            r"\[(.+?)]", subprocess.check_output(["/bin/sh", "-c", line], env=variables, text=True)
+        )
+        return str(word)
+
+    for schedule, written, number, unit in rows:
+        times = list(itertools.islice(ticks(schedule), 13))
+        skews = [timedelta(minutes=it) for it in (-2, 2)]
+        ids = [{id_at(written, at + skew) for skew in skews} for at in times]
+        assert all(len(it) == 1 for it in ids), (schedule, ids)
+        assert len(set.union(*ids)) == len(times), (schedule, ids)
+        longest = max(later - earlier for earlier, later in itertools.pairwise(times))
+        age = timedelta(minutes=int(number) * {"m": 1, "h": 60, "d": 24 * 60}[unit])
+        assert longest < age < 2 * longest, schedule
 
 
 def test_the_line_gives_the_alerts_their_metrics_at_every_member(machines: Machines) -> None:
