@@ -29,7 +29,7 @@ use super::log_retention::LogRetention;
 use super::log_store::LogStore;
 use super::snapshot::{RaftState, SnapshotData};
 use super::types::{LogEntry, LogId, Membership, Raft, SnapshotMeta, SnapshotOf};
-use super::{notices, wire};
+use super::{commit_delay, wire};
 use crate::replica::meters::Meters;
 use holdfast_base::clock::Clock;
 use holdfast_base::metrics::return_unused_memory;
@@ -190,7 +190,7 @@ impl Applier {
             return self.apply_commands(entry, &commands, batch);
         }
         // The commit index may be kept back on its way, and then passes the remaining tasks.
-        for pause in [&COMMIT_PAUSES[..], &[notices::MAX_DELAY], &COMMIT_PAUSES].concat() {
+        for pause in [&COMMIT_PAUSES[..], &[commit_delay::MAX_DELAY], &COMMIT_PAUSES].concat() {
             tokio::time::sleep(pause).await;
         }
         let began_at = self.timing.clock.monotonic();

@@ -30,7 +30,7 @@
 //! | [`network`], [`peer_service`] | openraft's calls to other members, and the calls it receives |
 //! | [`links`], [`dial`], [`frame`], [`wire`], [`traffic`] | connections, message format, metrics |
 //! | [`receipts`], [`silence`] | signs of progress while a large message arrives, and their absence |
-//! | [`notices`] | when a commit index may wait for the next entry |
+//! | [`commit_delay`] | when a commit index may wait for the next entry |
 //! | [`confirmations`] | proof of leadership for linearizable reads |
 //! | [`check_quorum`] | whether a majority still answers the leader |
 //! | [`failover`] | detection of a dead leader before any election timeout |
@@ -41,6 +41,7 @@
 pub mod applier;
 pub mod apply_times;
 mod check_quorum;
+pub mod commit_delay;
 pub mod confirmations;
 pub mod consistency;
 pub mod dial;
@@ -53,7 +54,6 @@ pub mod links;
 pub mod log_retention;
 pub mod log_store;
 pub mod network;
-pub mod notices;
 pub mod peer_service;
 pub mod receipts;
 pub mod replica;

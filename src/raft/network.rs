@@ -8,7 +8,7 @@
 //! A commit-only message (a new commit index without entries) is delayed until this member has no other work.
 //! The client's response then goes out first, and the next append often carries the commit index anyway. The
 //! follower does not acknowledge a commit-only message, because it has nothing new to report. It
-//! [waits longer](super::notices) if no client of the follower needs it.
+//! [waits longer](super::commit_delay) if no client of the follower needs it.
 
 mod heartbeats;
 
@@ -33,12 +33,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
 use self::heartbeats::Heartbeats;
+use super::commit_delay::CommitDelay;
 use super::confirmations::{Confirmations, RequestNumber};
 use super::consistency::{ConsistencyCheck, check_request};
 use super::election_pacing::SYNCS_PER_VOTE;
 use super::links::{Links, Peer};
 use super::log_retention::LogRetention;
-use super::notices::Notices;
 use super::snapshot::SnapshotData;
 use super::traffic::PeerTraffic;
 use super::transfer::SnapshotSender;
@@ -269,7 +269,7 @@ struct Session<'s, S> {
     /// When the last answer or receipt arrived, or when the oldest unanswered request was sent if that was later.
     last_progress_at: Instant,
     next_check: Pin<Box<Sleep>>,
-    notices: Notices,
+    commit_delay: CommitDelay,
 }
 
 struct SentRequest {
@@ -288,7 +288,7 @@ enum Step {
     Closed,
     /// No answer since the last check.
     DeadlineCheck,
-    NoticeDue,
+    CommitDue,
 }
 
 impl<'s, S> Session<'s, S>
@@ -303,20 +303,20 @@ where
             }
             let step = self.step().await;
             if let Step::Response(Ok(Some(frame))) = &step {
-                self.notices.on_answer(frame);
+                self.commit_delay.on_response(frame);
             }
             match step {
                 Step::Request(None) => {
                     self.input = None;
-                    self.send_kept_notice().await?;
+                    self.send_delayed_commit().await?;
                 }
                 Step::Request(Some(request)) => {
-                    if let Some(request) = self.notices.pass(request) {
+                    if let Some(request) = self.commit_delay.pass(request) {
                         let request = self.delay_commit_index(request).await;
                         self.send(request).await?;
                     }
                 }
-                Step::NoticeDue => self.send_kept_notice().await?,
+                Step::CommitDue => self.send_delayed_commit().await?,
                 Step::Response(Ok(Some(frame))) if frame.receipt => {
                     self.last_progress_at = Instant::now();
                     self.network.remote.record_answer();
@@ -390,9 +390,9 @@ where
         request
     }
 
-    async fn send_kept_notice(&mut self) -> Result<(), RPCError<Raft>> {
-        match self.notices.take() {
-            Some(notice) => self.send(notice).await,
+    async fn send_delayed_commit(&mut self) -> Result<(), RPCError<Raft>> {
+        match self.commit_delay.take() {
+            Some(request) => self.send(request).await,
             None => Ok(()),
         }
     }
@@ -439,7 +439,7 @@ where
             response = self.link.responses.message() => Step::Response(response),
             request = next_request => Step::Request(request),
             () = self.link.closed.cancelled() => Step::Closed,
-            () = self.notices.due() => Step::NoticeDue,
+            () = self.commit_delay.due() => Step::CommitDue,
             () = &mut self.next_check, if is_waiting => Step::DeadlineCheck,
         }
     }
@@ -497,7 +497,7 @@ impl RaftNetworkV2<Raft> for Network {
                 deadline,
                 last_progress_at: Instant::now(),
                 next_check: Box::pin(tokio::time::sleep(DEADLINE_CHECK_INTERVAL)),
-                notices: Notices::new(),
+                commit_delay: CommitDelay::new(),
             };
             // Boxed, because each response moves it.
             let responses =

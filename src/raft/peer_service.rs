@@ -27,10 +27,10 @@ use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::applier::Applier;
+use super::commit_delay::LocalCalls;
 use super::consistency::{ConsistencyCheck, check_request};
 use super::failover::FastFailover;
 use super::incarnation::IncarnationCheck;
-use super::notices::Audience;
 use super::receipts::{self, SlowTransfers};
 use super::transfer::{self, ResponseSender, SnapshotReceiver};
 use super::types::Raft;
@@ -67,7 +67,7 @@ pub struct PeerService {
     pub lost_acked_entries: watch::Sender<bool>,
     pub consistency: Arc<ConsistencyCheck>,
     pub slow_transfers: Arc<SlowTransfers>,
-    pub audience: Arc<Audience>,
+    pub local_calls: Arc<LocalCalls>,
 }
 
 impl PeerService {
@@ -354,7 +354,7 @@ impl raft_server::Raft for PeerService {
             futures::stream::select(UnboundedReceiverStream::new(early_responses), receipts);
         let responses = Box::pin(futures::stream::select(responses, early_responses));
         if accepts_receipts {
-            return Ok(Response::new(self.audience.clone().mark(responses).boxed()));
+            return Ok(Response::new(self.local_calls.clone().mark(responses).boxed()));
         }
         Ok(Response::new(responses))
     }

@@ -13,8 +13,8 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::Service;
 
+use super::commit_delay::LocalCalls;
 use super::links;
-use super::notices::Audience;
 use super::receipts::{Arrivals, SlowTransfers};
 use holdfast_base::metrics::{Buckets, Counter, Histogram};
 use holdfast_base::sync::locked;
@@ -38,7 +38,7 @@ pub struct PeerTraffic {
 pub struct Traffic {
     peers: Mutex<BTreeMap<MemberId, Arc<PeerTraffic>>>,
     pub slow_transfers: Arc<SlowTransfers>,
-    pub audience: Arc<Audience>,
+    pub local_calls: Arc<LocalCalls>,
 }
 
 impl Traffic {

@@ -329,7 +329,7 @@ async fn assemble(
         },
         lost_acked_entries: watch::Sender::new(false),
         consistency,
-        audience: node.replica.traffic().audience.clone(),
+        local_calls: node.replica.traffic().local_calls.clone(),
         slow_transfers: node.replica.traffic().slow_transfers.clone(),
     });
     Ok((node, peer_service, tasks, participation))

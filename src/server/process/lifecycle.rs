@@ -82,7 +82,7 @@ impl<S: Stream + 'static> Server<S> {
         let mut transport =
             Transport::for_clients(config, member.node.memory_guard.client_budget().clone());
         transport.scheduler = Some(member.node.replica.scheduler().clone());
-        transport.audience = Some(member.node.replica.traffic().audience.clone());
+        transport.local_calls = Some(member.node.replica.traffic().local_calls.clone());
         let clients = ClientSide {
             node: member.node.clone(),
             api,

@@ -19,7 +19,7 @@ use tonic::codegen::StdError;
 
 use holdfast_fairness::budget::{Account, Backlog, CallMemory, Charge, Exhausted, Unsent};
 use holdfast_grpc::trailers::match_etcd;
-use holdfast_raft::notices::Attendance;
+use holdfast_raft::commit_delay::LocalCall;
 
 /// The task of a connection, and the buffers and tables of the HTTP library. TLS has further buffers.
 const CONNECTION_BYTES: usize = 48 << 10;
@@ -201,7 +201,7 @@ pub struct MeteredResponse<B> {
     memory: CallMemory,
     unsent: Unsent,
     is_grpc: bool,
-    _attendance: Option<Attendance>,
+    _local_call: Option<LocalCall>,
 }
 
 impl<B> MeteredResponse<B> {
@@ -210,11 +210,11 @@ impl<B> MeteredResponse<B> {
         mut response: Response<Option<B>>,
         memory: CallMemory,
         is_grpc: bool,
-        _attendance: Option<Attendance>,
+        _local_call: Option<LocalCall>,
     ) -> Response<MeteredResponse<B>> {
         match_etcd(response.headers_mut());
         let unsent = Unsent::default();
-        response.map(|body| MeteredResponse { body, memory, unsent, is_grpc, _attendance })
+        response.map(|body| MeteredResponse { body, memory, unsent, is_grpc, _local_call })
     }
 
     /// Ends the response. A frame of gRPC has whole messages, so a status can follow the previous one.

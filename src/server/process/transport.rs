@@ -32,8 +32,8 @@ use holdfast_fairness::fair::{self, ACCEPTS_PER_TURN, Purpose, Scheduler};
 use holdfast_grpc::call_metrics::grpc_timeout;
 use holdfast_grpc::connection::{Connection, Tracked};
 use holdfast_grpc::request_head;
+use holdfast_raft::commit_delay::LocalCalls;
 use holdfast_raft::dial::Stream;
-use holdfast_raft::notices::Audience;
 
 /// Concurrent calls from one member to another.
 const PEER_STREAMS: u32 = 100_000;
@@ -74,8 +74,8 @@ pub struct Transport {
     budget: Option<Arc<Budget>>,
     /// `None` for other members, which never wait for clients, and for the ports of metrics and probes.
     pub scheduler: Option<Arc<Scheduler>>,
-    /// `None` in the same cases.
-    pub audience: Option<Arc<Audience>>,
+    /// `None` in the same cases as the scheduler.
+    pub local_calls: Option<Arc<LocalCalls>>,
 }
 
 /// Runs the calls of a connection as its work.
@@ -134,7 +134,7 @@ impl Transport {
             closing: CancellationToken::new(),
             budget: None,
             scheduler: None,
-            audience: None,
+            local_calls: None,
         }
     }
 
@@ -153,7 +153,7 @@ impl Transport {
         for mut incoming in listeners {
             let (builder, services) = (self.builder.clone(), services.clone());
             let (closing, budget) = (self.closing.child_token(), self.budget.clone());
-            let (scheduler, audience) = (self.scheduler.clone(), self.audience.clone());
+            let (scheduler, local_calls) = (self.scheduler.clone(), self.local_calls.clone());
             self.listeners.spawn(async move {
                 // The guard closes the connections even if this task is aborted.
                 let close_connections = closing.clone().drop_guard();
@@ -180,7 +180,7 @@ impl Transport {
                                 services,
                                 closing,
                                 account,
-                                audience.clone(),
+                                local_calls.clone(),
                             )
                             .boxed();
                             let serving = match flow {
@@ -236,7 +236,7 @@ async fn serve_connection<S, T, B>(
     services: T,
     closing: CancellationToken,
     account: Option<Arc<Account>>,
-    audience: Option<Arc<Audience>>,
+    local_calls: Option<Arc<LocalCalls>>,
 ) where
     S: Stream + 'static,
     T: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone,
@@ -266,7 +266,8 @@ async fn serve_connection<S, T, B>(
             .extensions_mut()
             .insert(Connection { memory: memory.clone(), ..connection.clone() });
         let reads_own_state = request_head::reads_own_state(request.uri().path());
-        let mut attendance = audience.as_ref().filter(|_| reads_own_state).map(Audience::enter);
+        let mut local_call =
+            local_calls.as_ref().filter(|_| reads_own_state).map(LocalCalls::enter);
         let timeout = grpc_timeout(request.headers());
         let mut response = services
             .clone()
@@ -288,7 +289,7 @@ async fn serve_connection<S, T, B>(
                 (polled, _) => polled.map_ok(|response| response.map(Some)),
             });
             let memory = std::mem::take(&mut memory);
-            Poll::Ready(Ok(MeteredResponse::wrap(response, memory, is_grpc, attendance.take())))
+            Poll::Ready(Ok(MeteredResponse::wrap(response, memory, is_grpc, local_call.take())))
         })
         .right_future()
     });

@@ -19,7 +19,7 @@ use holdfast_messages::pb::holdfastpb::CheckRequest;
 use holdfast_messages::pb::holdfastpb::check_response::Standing;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 
-/// After so many locks in quick succession, the leader keeps its notices of commits back (`raft/notices.rs`).
+/// After so many locks in quick succession, the leader delays its commit-only messages (`raft/commit_delay.rs`).
 const EARLIER_LOCKS: usize = 12;
 
 #[derive(Debug, Clone, Copy)]
