@@ -62,11 +62,15 @@ impl Pause {
         }
     }
 
-    /// The pause for the state `saved`, whose file has `header`.
+    /// The length of the pause for the state `saved`, whose file has `header`.
     ///
-    /// Any lease may have got a lock since the backup. One above [`MAX_DERIVED_PAUSE`] is taken for that of data, unless it is
-    /// a session or in a queue.
-    pub(super) fn beside(self, header: &Header, saved: &Outline) -> Result<Duration, PauseError> {
+    /// It covers the TTL of every known lock. It also covers other leases of up to [`MAX_DERIVED_PAUSE`], because their clients may
+    /// have taken a lock since the backup. A longer lease without a lock or session is assumed to hold only data.
+    pub(super) fn length_for(
+        self,
+        header: &Header,
+        saved: &Outline,
+    ) -> Result<Duration, PauseError> {
         let of_locks = self.covering(&LongestTtl::in_file(header, saved))?;
         if let Pause::Exactly(pause) = self {
             return Ok(pause);

@@ -142,7 +142,7 @@ fn build(
         leased_keys = Some(keys);
         // The clients of the omitted leases may still be working.
         if let Pause::Covering(_) = plan.pause {
-            plan.pause = Pause::Exactly(plan.pause.beside(&header, &whole.finish()?.1)?);
+            plan.pause = Pause::Exactly(plan.pause.length_for(&header, &whole.finish()?.1)?);
         }
     }
     let mut writer = BatchWriter {
@@ -180,7 +180,7 @@ fn build(
     let fitting =
         if is_short && !is_long_by_old_data { TokenDigits::Fourteen } else { TokenDigits::Sixteen };
     let digits = plan.digits.unwrap_or(fitting);
-    let pause = plan.pause.beside(&header, &saved)?;
+    let pause = plan.pause.length_for(&header, &saved)?;
     let restoration = Restoration::new(&saved.machine, digits, pause, plan.is_move());
     builder.write(restoration.pairs(&saved.machine, &saved.lock_leases))?;
     drop(saved);
@@ -287,7 +287,7 @@ fn inspect_file(file: &Path) -> Result<Contents, Failure> {
     })?;
     let (header, (_, saved)) = (archive.header().clone(), summarizer.finish()?);
     let longest_ttl = LongestTtl::in_file(&header, &saved);
-    let pause = Pause::DEFAULT.beside(&header, &saved);
+    let pause = Pause::DEFAULT.length_for(&header, &saved);
     drop(saved);
     let machine = Machine::load(&Memory::with_pairs(pairs))?;
     let summary = StateSummary::from_machine(&machine);

@@ -1,8 +1,8 @@
 //! Removes compacted history from memory and disk, in small batches between applied entries.
 //!
-//! Batches are small, so that clients' writes are not delayed. They grow only while the removal falls behind the
-//! writes, or behind a further compaction. They have their full size during alarm NOSPACE, and while the disk is short.
-//! The scheduler makes the pauses between them. While memory is short, the applier removes records too.
+//! Batches are small, so that clients' writes are not delayed, and the scheduler pauses between them. If the removal falls behind
+//! the writes or a further compaction, its [`Backlog`] grows, and so do the batches. They have their full size during alarm NOSPACE,
+//! and while disk space is low. While memory is short, the applier removes records too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,14 +17,15 @@ use holdfast_raft::applier::{Applier, ScrubProgress};
 
 /// The number of compacted records in the smallest batches. The applier does nothing else during a batch.
 const SCRUB_BATCH: usize = 200;
-/// The least and the most that a batch counts for its pause. Its time may include that behind other writes.
-const SCRUB_STEPS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(5));
-/// After records of this size, the removal waits for the state writer. Each wait ends the merging of its batches.
+/// The pause after a batch is proportional to the time that the batch took, clamped to these bounds. Without the upper one, a
+/// batch that was merely interrupted by other work would cause a long pause.
+const MIN_BATCH_TIME: Duration = Duration::from_millis(1);
+const MAX_BATCH_TIME: Duration = Duration::from_millis(5);
+/// The removal waits for the state writer after each this many bytes. More frequent waits would keep that from merging batches.
 const SCRUB_UNSTORED_BYTES: u64 = 2 << 20;
-/// The removal must scan this share of what is written meanwhile, so that it catches up with the writes.
+/// The removal must scan this much for each 100 bytes that clients write meanwhile, so that it catches up.
 const SCRUB_PERCENT_OF_WRITES: u64 = 125;
-/// For each such amount that it is behind, the batches get larger and the pauses shorter, up to a factor of
-/// [`SCRUB_MAX_SPEED_UP`].
+/// Each this many bytes of backlog add one to the factor by which batches grow and pauses shrink, up to [`SCRUB_MAX_SPEED_UP`].
 const SCRUB_SPEED_UP_BYTES: u64 = 16 << 20;
 const SCRUB_MAX_SPEED_UP: u32 = 10;
 /// Nothing can be removed while a snapshot, a backup or a long read needs the history. This is the time
@@ -33,19 +34,19 @@ const SCRUB_BLOCKED_PAUSE: Duration = Duration::from_millis(250);
 
 /// How far the removal is behind.
 #[derive(Default)]
-struct Arrears {
-    /// After the last batch. `None` before the first.
+struct Backlog {
+    /// The store's totals after the last batch. `None` before the first.
     turnover: Option<Turnover>,
     /// What the removal must still scan to make up for writes and further compactions.
     bytes: u64,
 }
 
-impl Arrears {
-    /// The factor by which the removal must speed up after a batch. What is written while it is blocked counts only
-    /// once that is compacted, or each backup would be followed by a burst.
-    fn after(&mut self, step: ScrubProgress, turnover: Turnover) -> u32 {
+impl Backlog {
+    /// Records a batch, and returns the factor by which the removal must speed up. Writes during a blocked batch add no
+    /// backlog until they are compacted. Otherwise each backup would be followed by a burst.
+    fn speed_up_after(&mut self, step: ScrubProgress, turnover: Turnover) -> u32 {
         let before = self.turnover.replace(turnover).unwrap_or(turnover);
-        // An installed snapshot has other sums. If they are larger, the removal is only faster than it need be.
+        // An installed snapshot has other totals. If they are larger, the removal is only faster than it need be.
         self.bytes += turnover.compacted_bytes.saturating_sub(before.compacted_bytes);
         if step == ScrubProgress::Blocked {
             return 1;
@@ -67,7 +68,7 @@ impl Compactor {
                 () = until_true(&mut stopping) => return,
             }
             let _removing = self.replica.meters().removing_history.enter();
-            let (mut arrears, mut speed_up, mut stored_bytes) = (Arrears::default(), 1, 0);
+            let (mut backlog, mut speed_up, mut stored_bytes) = (Backlog::default(), 1, 0);
             loop {
                 let (batch, clock) = (SCRUB_BATCH * speed_up as usize, self.replica.clock.clone());
                 let step = self.replica.raft.with_state_machine(move |applier: &mut Applier| {
@@ -84,7 +85,7 @@ impl Compactor {
                     // The member stops. Its faults contain the reason.
                     Ok(Err(_)) | Err(_) => return,
                 };
-                speed_up = arrears.after(step, turnover);
+                speed_up = backlog.speed_up_after(step, turnover);
                 if step == ScrubProgress::Blocked {
                     tokio::time::sleep(SCRUB_BLOCKED_PAUSE).await;
                     continue;
@@ -99,7 +100,7 @@ impl Compactor {
                     }
                 }
                 // The state writer takes about as long as the applier.
-                let took = (2 * took).clamp(SCRUB_STEPS.0, SCRUB_STEPS.1) / speed_up;
+                let took = (2 * took).clamp(MIN_BATCH_TIME, MAX_BATCH_TIME) / speed_up;
                 self.replica.scheduler().give_way(took, self.replica.store.revision()).await;
             }
             if self.replica.writer.written().await.is_err() {
@@ -120,7 +121,7 @@ mod tests {
     /// A removal beside clients that write all the time.
     #[derive(Default)]
     struct Removal {
-        arrears: Arrears,
+        backlog: Backlog,
         turnover: Turnover,
         now: Duration,
         batch: usize,
@@ -134,9 +135,9 @@ mod tests {
                 if step == ScrubProgress::Some {
                     self.turnover.scanned_bytes += self.batch as u64 * RECORD_BYTES;
                 }
-                let speed_up = self.arrears.after(step, self.turnover);
+                let speed_up = self.backlog.speed_up_after(step, self.turnover);
                 let (batch, pause) =
-                    (SCRUB_BATCH * speed_up as usize, 2 * SCRUB_STEPS.1 / speed_up);
+                    (SCRUB_BATCH * speed_up as usize, 2 * MAX_BATCH_TIME / speed_up);
                 let took = pause + WRITE_TIME;
                 self.turnover.added_bytes +=
                     writes_per_second * RECORD_BYTES * took.as_micros() as u64 / 1_000_000;

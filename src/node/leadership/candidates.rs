@@ -19,8 +19,9 @@ use holdfast_raft::types::PeerNode;
 
 /// The pause before a member is asked again for its applied index.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Once a search has a candidate, the others get this fraction of its time. A member that hangs must not delay it further.
-const GRACES_PER_SEARCH: u32 = 4;
+/// After the first candidate is found, the search waits only `limit / STRAGGLER_DIVISOR` for more, so that a hung member delays it
+/// little.
+const STRAGGLER_DIVISOR: u32 = 4;
 
 impl Leadership {
     /// Whether `member` is caught up. Call this on the leader. It takes up to an election timeout.
@@ -29,7 +30,7 @@ impl Leadership {
         timeout(self.replica.limits.election_timeout, applied).await == Ok(Some(()))
     }
 
-    /// The other voters that are fit, are wanted, and catch up within `limit`. The one that was first comes last.
+    /// The other voters that are fit, are wanted, and catch up within `limit`, in the order in which they did.
     pub(super) async fn candidates(
         &self,
         limit: Duration,
@@ -43,8 +44,8 @@ impl Leadership {
         let (mut found, mut deadline) = (Vec::new(), Instant::now() + limit);
         while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
             if let Some(candidate) = answer {
-                found.insert(0, candidate);
-                deadline = deadline.min(Instant::now() + limit / GRACES_PER_SEARCH);
+                found.push(candidate);
+                deadline = deadline.min(Instant::now() + limit / STRAGGLER_DIVISOR);
             }
         }
         found
