@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::flag::Spec;
-use super::sources::Ignored;
+use super::ignored::Ignored;
 use super::value::{duration, number, whole_number};
 use super::{
     Config, ConfigError, InitialClusterState, ListenUrl, Retention, ServerArgs, auth_token,
@@ -33,12 +33,12 @@ impl ServerArgs {
     /// As [`ServerArgs::check`], but continues without each setting that has a wrong value. It stops at a contradiction.
     pub fn check_all(mut self) -> (Option<Config>, Vec<ConfigError>) {
         let mut errors = Vec::new();
-        let ignored = match self.gather(std::env::vars_os()) {
+        let ignored = match self.merge_sources(std::env::vars_os()) {
             Ok(ignored) => ignored,
             Err(error) => return (None, vec![error]),
         };
         loop {
-            match self.check_gathered(ignored.clone(), 1) {
+            match self.check_merged(ignored.clone(), 1) {
                 Ok(config) => return (Some(config), errors),
                 Err(error) => errors.push(error),
             }
@@ -63,17 +63,17 @@ impl ServerArgs {
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         cores: usize,
     ) -> Result<Config, ConfigError> {
-        let ignored = self.gather(environment)?;
-        self.check_gathered(ignored, cores)
+        let ignored = self.merge_sources(environment)?;
+        self.check_merged(ignored, cores)
     }
 
-    fn check_gathered(
+    fn check_merged(
         &self,
-        Ignored { mut warnings, of_clients, of_peers }: Ignored,
+        Ignored { mut warnings, client_security, peer_security }: Ignored,
         cores: usize,
     ) -> Result<Config, ConfigError> {
-        if !of_peers.is_empty() {
-            return Err(ConfigError::OpenToPeers(escaped(of_peers.join("; ").as_bytes())));
+        if !peer_security.is_empty() {
+            return Err(ConfigError::OpenToPeers(escaped(peer_security.join("; ").as_bytes())));
         }
         warnings.extend(etcd_flags::check(self)?);
 
@@ -257,8 +257,9 @@ impl ServerArgs {
             ui: self.get(flags::UI)?,
             allowed_hosts: self.get(flags::HOST_WHITELIST)?,
             cors: self.get(flags::CORS)?,
-            error_without_logins: (!of_clients.is_empty())
-                .then(|| ConfigError::OpenToClients(escaped(of_clients.join("; ").as_bytes()))),
+            error_without_logins: (!client_security.is_empty()).then(|| {
+                ConfigError::OpenToClients(escaped(client_security.join("; ").as_bytes()))
+            }),
             warnings,
         })
     }

@@ -5,7 +5,8 @@
 //! such as a port in use or the data directory of another cluster, are reported when the port or the directory is
 //! opened. [`own_urls`] resolves host names afterwards, if the text of the flags leaves a doubt.
 //!
-//! [`flags`] declares each flag, [`sources`] finds its text, [`value`] parses that, and [`check`] combines the values.
+//! [`flags`] declares each flag, [`sources`] finds its text, [`value`] parses that, and [`check`] combines the values. [`ignored`]
+//! reports the settings that have no effect.
 
 mod args;
 mod auth_token;
@@ -19,6 +20,7 @@ mod etcd_flags;
 mod file;
 mod flag;
 pub(crate) mod flags;
+mod ignored;
 mod log;
 mod own_urls;
 mod sources;
@@ -38,9 +40,9 @@ pub use command_line::{CommandLine, InvokedAs, command_line};
 pub use discovery::{Discovery, Registry, SrvRecords};
 pub use duration::parse as go_duration;
 pub use error::ConfigError;
+pub(crate) use ignored::ETCD_FOLDERS;
 pub use own_urls::RESOLUTION_WAIT;
 pub(crate) use own_urls::find_own_urls;
-pub(crate) use sources::ETCD_FOLDERS;
 pub use tls::Tls;
 pub use urls::{Address, ListenUrl, UrlError};
 
