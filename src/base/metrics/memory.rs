@@ -3,8 +3,6 @@
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::process::word_after;
-
 /// The mount points of control groups in version 2 and version 1, and the files with their memory limits. Above
 /// `memory.high` the kernel throttles a process so much that a member no longer serves.
 const GROUPS: [(&str, &[&str]); 2] = [
@@ -22,6 +20,11 @@ pub fn memory_limit_bytes() -> Option<u64> {
 pub fn anonymous_memory_bytes() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     word_after(&status, "RssAnon:")?.parse::<u64>().ok().map(|kib| kib * 1024)
+}
+
+/// The first word after `start` on the line that begins with `start`.
+fn word_after<'a>(text: &'a str, start: &str) -> Option<&'a str> {
+    text.lines().find_map(|line| line.strip_prefix(start))?.split_whitespace().next()
 }
 
 /// Returns all of the allocator's cached free memory to the operating system.

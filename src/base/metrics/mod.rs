@@ -17,7 +17,6 @@ pub use memory::{
     return_unused_memory, use_huge_pages,
 };
 pub use page::{CONTENT_TYPE, Kind, Page};
-pub use process::Process;
 
 /// Lines that an output of this process's log has not received.
 pub static DROPPED_LOG_LINES: Counter = Counter(AtomicU64::new(0));

@@ -4,7 +4,9 @@ use std::fs;
 use std::io::{self, ErrorKind};
 
 use super::BenchError;
-use holdfast_base::metrics::Process;
+
+/// The unit of times in `/proc`. Linux always uses this value there, whatever the kernel's own tick rate is.
+const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Measures the CPU time of some processes and of this one.
 pub struct CpuMeter {
@@ -60,7 +62,15 @@ fn read_cpu_seconds(path: &str) -> io::Result<f64> {
         return Err(io::Error::new(ErrorKind::Unsupported, "measuring CPU time needs Linux"));
     }
     let stat = fs::read_to_string(path)?;
-    Process::cpu_seconds(&stat).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, stat))
+    cpu_seconds(&stat).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, stat))
+}
+
+/// The user and system time in the content of `/proc/PID/stat`, without that of child processes.
+fn cpu_seconds(stat: &str) -> Option<f64> {
+    // The name in parentheses can contain any characters. The first field after it is the third in proc(5).
+    let (_, fields) = stat.rsplit_once(") ")?;
+    let ticks = |field: usize| fields.split_whitespace().nth(field - 3)?.parse::<f64>().ok();
+    Some((ticks(14)? + ticks(15)?) / TICKS_PER_SECOND)
 }
 
 #[cfg(test)]
@@ -70,7 +80,7 @@ mod tests {
     #[test]
     fn a_program_name_with_parentheses_does_not_shift_the_fields() {
         let stat = "42 (a) b (c) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 7 7 20 0 9 0 100";
-        assert_eq!(Process::cpu_seconds(stat), Some(3.0));
+        assert_eq!(cpu_seconds(stat), Some(3.0));
     }
 
     #[test]

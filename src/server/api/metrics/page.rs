@@ -5,7 +5,7 @@
 
 use tonic::Status;
 
-use holdfast_base::metrics::{Counter, Kind, Page, Process};
+use holdfast_base::metrics::{Counter, Kind, Page};
 use holdfast_base::sync::locked;
 use holdfast_fairness::budget::Budget;
 use holdfast_lock::QueueServices;
@@ -46,7 +46,7 @@ pub fn page(
     calls.write_requests(&mut page);
     timings.write(&mut page);
     send_times.write(&mut page);
-    process(&mut page, &Process::read());
+    page.process();
     page.into_text()
 }
 
@@ -54,7 +54,7 @@ pub fn page(
 pub(crate) fn starting_page() -> String {
     let mut page = Page::default();
     has_leader(&mut page, false);
-    process(&mut page, &Process::read());
+    page.process();
     page.into_text()
 }
 
@@ -325,25 +325,6 @@ fn peers(page: &mut Page, node: &Node) {
     let mut family = page.family(name, Kind::HISTOGRAM, "Round-trip time of heartbeats.");
     for (id, traffic) in &peers {
         family.histogram(&[("To", &id.to_string())], &traffic.round_trip);
-    }
-}
-
-fn process(page: &mut Page, process: &Process) {
-    if let Some(seconds) = process.cpu_seconds {
-        page.counter("process_cpu_seconds_total", "Processor time used.", seconds);
-    }
-    if let Some(seconds) = process.start_seconds {
-        page.gauge("process_start_time_seconds", "When the process started.", seconds);
-    }
-    for (name, help, value) in [
-        ("process_resident_memory_bytes", "Memory in use.", process.resident_bytes),
-        ("process_virtual_memory_bytes", "Address space in use.", process.virtual_bytes),
-        ("process_open_fds", "Open files and connections.", process.open_files),
-        ("os_fd_used", "Open files and connections.", process.open_files),
-        ("process_max_fds", "Limit on open file descriptors.", process.max_files),
-        ("os_fd_limit", "Limit on open file descriptors.", process.max_files),
-    ] {
-        value.into_iter().for_each(|value| page.gauge(name, help, value));
     }
 }
 
