@@ -20,7 +20,7 @@
 //! | [`shell`] | the quoting of words | the commands that its messages suggest |
 //!
 //! **An edit here changes what members store or accept.** A record of [`once`] is a value in the cluster, which members
-//! of the previous release and the libraries of other languages also read and write: see `tests/clients/once.md`.
+//! of the previous release and the libraries of other languages also read and write: see `docs/reference/once-specification.md`.
 //! [`trust`] decides who may connect to a member.
 //!
 //! Every user of the Rust library compiles this crate. So add only what both sides need.

@@ -1,4 +1,4 @@
-"""Rules of specification.md about closing, losses, errors and logins, in exact orders."""
+"""Rules of the session protocol about closing, losses, errors and logins, in exact orders."""
 
 import grpc
 import pytest

@@ -1,4 +1,4 @@
-//! Keeps the record of a job that runs once, for the holder of its lock. `tests/clients/once.md` has the format.
+//! Keeps the record of a job that runs once, for the holder of its lock. `docs/reference/once-specification.md` has the format.
 //!
 //! ```text
 //! find_success -> (the caller takes the lock) -> begin -> (it works, and renews) -> finish

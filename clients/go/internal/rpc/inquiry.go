@@ -16,7 +16,7 @@ const (
 	pauseAfterFailure = 1500 * time.Millisecond
 )
 
-// An inquiry decides whether another cluster has replaced the client's own, by the rules in tests/clients/specification.md.
+// An inquiry decides whether another cluster has replaced the client's own, by the rules in docs/reference/session-specification.md.
 type inquiry struct {
 	other string
 	ctx   context.Context

@@ -3,7 +3,7 @@
 Each call names the cluster. Before an Open or a password, a connection is also *verified*: it asks
 for the member's cluster. A *census* asks all addresses of all endpoints: at the start, and in each
 round of an *inquiry*, which decides whether another cluster has replaced the client's own.
-tests/clients/specification.md has the rules.
+docs/reference/session-specification.md has the rules.
 
 It runs on the session's thread.
 """

@@ -1,7 +1,7 @@
 //! When a session renews, when an answer is late, and how a search is paced.
 //!
 //! These times decide only when to send. Safety depends on [`Lease::until`](super::Lease::until) alone.
-//! `tests/clients/specification.md` has the same rules for all languages.
+//! `docs/reference/session-specification.md` has the same rules for all languages.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};

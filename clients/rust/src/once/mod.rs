@@ -7,7 +7,7 @@
 //!
 //! A member keeps the record, and `store.rs` has the calls to it. `patience.rs`, `start.rs` and `turn.rs` have the steps,
 //! which `holdfast lock --once` shares. `call.rs` puts them around a future, and `returned.rs` judges its output.
-//! `tests/clients/once.md` has the rules for all libraries.
+//! `docs/reference/once-specification.md` has the rules for all libraries.
 
 mod call;
 pub(crate) mod patience;

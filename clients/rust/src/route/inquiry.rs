@@ -2,7 +2,7 @@
 //!
 //! In each of many rounds, most endpoints must answer as the new cluster. One stray member cannot achieve that: in a
 //! list it is no majority, and behind a proxy some connection reaches a true member, whose answer or silence fails the
-//! round. `tests/clients/specification.md` has the rule, which is the same in all languages.
+//! round. `docs/reference/session-specification.md` has the rule, which is the same in all languages.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
