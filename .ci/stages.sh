@@ -14,7 +14,7 @@ declare -A ahead=([release]=members)
 #
 # name     gate full release search inputs
 read_stages << 'END'
-lint       3    2    3       3      manual format, lints and types of all languages, and the dependencies
+lint       3    2    3       3      manual format, lints and types of all languages, the API docs, and the dependencies
 unit       5    6    10      -      manual cargo test as on the machine of a new user, and the unit tests that it omits
 members    6    13   38      90     rust   whole members and commands, etcd's clients, loads, and an upgrade
 clients    4    18   19      15     manual the five libraries, their API, and the web page
@@ -80,9 +80,6 @@ e2e_under_load='test(/^(big_and_slow|catch_up|cut_points|leaks|memory|state_tran
 # This test takes minutes without an optimized program.
 differential='test(differential::random_operations)'
 
-# unit_tests FILTER: those in src/ and tests/support.
-unit_tests() { nextest "$1" "${own_crates[@]}" --package=holdfast-{harness,workloads} --lib; }
-
 build_drivers() {
     # Named one by one, so that the server is not built again with the client's defects.
     local file examples=()
@@ -143,12 +140,14 @@ stage_lint() {
     "${clippy[@]}" --all-targets -- -D warnings
     # These are the programs with `test = false`.
     "${clippy[@]}" --test '*' -- -D warnings
+    RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --lib --document-private-items "${own_crates[@]}"
+    RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --lib --package=holdfast-client
     ! in_tier release search || ! has "the known vulnerabilities" advisories || cargo deny --locked --workspace check advisories
 }
 
 stage_unit() {
     needs cc
-    local -a test=(cargo test --locked) omitted=(--package=holdfast-{server,client}) long
+    local -a test=(cargo test --locked) omitted=(--package=holdfast-client) long
     "${test[@]}" --no-run
     "${test[@]}" --no-run "${omitted[@]}"
     if has "the surroundings of a new user" namespaces terminal; then
@@ -168,8 +167,8 @@ stage_unit() {
 stage_members() {
     needs cc nextest program
     if ! in_tier search; then
-        unit_tests "test(/^process::members::/) or package(/-(harness|workloads)\$/)
-            or $(ignored_as needs src) and not test(recovery_tests)"
+        nextest "binary(members) or package(/-(harness|workloads)\$/) or $(ignored_as needs src) and not test(recovery_tests)" \
+            "${own_crates[@]}" --package=holdfast-{harness,workloads} --lib --test members
         nextest "not $differential" --test commands --test deployments --test semantics
         # The guard of other systems than Linux, which the shipped program lacks.
         HOLDFAST_BIN=$CARGO_TARGET_DIR/debug/holdfast HOLDFAST_TEST_GUARD=portable \
@@ -224,7 +223,7 @@ stage_simulation() {
 stage_crashes() {
     needs cc nextest strace
     if ! in_tier search; then
-        unit_tests 'test(recovery_tests)'
+        nextest 'test(recovery_tests)' "${own_crates[@]}" --lib
         return
     fi
     CUT_POINTS=all cargo test --locked --package holdfast-node recovery_tests -- --ignored

@@ -211,7 +211,7 @@ impl Config {
         ((timeout_ms * 3).div_ceil(10), (timeout_ms * 3).div_ceil(5))
     }
 
-    pub(crate) fn api_options(&self) -> crate::api::Options {
+    pub fn api_options(&self) -> crate::api::Options {
         crate::api::Options {
             progress_interval: self.progress_interval,
             extensive_metrics: self.extensive_metrics,

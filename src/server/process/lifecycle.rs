@@ -46,9 +46,9 @@ pub struct Ports<S> {
 
 /// A member with its listeners.
 pub struct Server<S> {
-    pub(super) member: RunningMember,
-    pub(super) faults: Faults,
-    pub(super) clients: ClientSide<S>,
+    pub member: RunningMember,
+    pub faults: Faults,
+    pub clients: ClientSide<S>,
     peers: Transport,
     metrics: Transport,
 }
@@ -138,7 +138,7 @@ impl<S: Stream + 'static> Server<S> {
         }
     }
 
-    pub(super) async fn shut_down(mut self) {
+    pub async fn shut_down(mut self) {
         tracing::info!("stopping");
         service_manager::notify("STOPPING=1\n");
         let node = &self.member.node;
@@ -165,7 +165,7 @@ impl<S: Stream + 'static> Server<S> {
     }
 
     /// Closes all listeners without notice to clients or peers, and makes log and state durable.
-    pub(super) async fn stop(mut self) {
+    pub async fn stop(mut self) {
         for transport in [&mut self.clients.transport, &mut self.peers, &mut self.metrics] {
             transport.abort().await;
         }
@@ -174,7 +174,7 @@ impl<S: Stream + 'static> Server<S> {
 }
 
 /// The part of a [`Server`] that serves clients.
-pub(super) struct ClientSide<S> {
+pub struct ClientSide<S> {
     node: Arc<Node>,
     api: Api,
     urls: String,

@@ -12,7 +12,7 @@
 //! | [`test_member`] | a member without files, for the tests of applications |
 //! | [`check`], [`certificates`] | the faults of files, their reload, and when the certificates in use expire |
 //! | [`drift`] | whether the settings still fit the cluster |
-//! | [`transport`], [`coalesce`], [`idle`], [`peer_routes`], [`metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
+//! | [`transport`], [`coalesce`], [`peer_routes`], [`metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
 
 mod certificates;
 pub mod check;
@@ -48,14 +48,15 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Semaphore;
 
 pub use self::error::ServerError;
-pub use self::lifecycle::{Ports, Server};
+pub use self::incoming::AcceptedStream;
+pub use self::lifecycle::{ClientSide, Ports, Server};
 pub use self::prepare::discover_members;
 pub use self::settings::settings;
 pub use self::test_member::run_test_member;
 pub use self::transport::Incoming;
 
 use self::certificates::Certificates;
-use self::incoming::{AcceptedStream, ConnectionLimit, WhenFull, incoming, max_client_connections};
+use self::incoming::{ConnectionLimit, WhenFull, incoming, max_client_connections};
 use self::listeners::{Listener, Listeners, listen_for_metrics};
 use self::metrics_ports::MetricsPorts;
 use crate::config::Config;
@@ -68,7 +69,7 @@ use holdfast_node::{DataDir, Jwt, Platform, bootstrap};
 use holdfast_raft::replica::Limits;
 
 /// The limit of connections to `--listen-metrics-urls`. A few monitoring systems poll it.
-const METRICS_CONNECTIONS: usize = 50;
+pub const METRICS_CONNECTIONS: usize = 50;
 /// In the data directory: the names of the listed peers that a lone member has found in other clusters.
 const RAN_ALONE_FILE: &str = "ran-alone";
 
@@ -117,7 +118,7 @@ async fn on_another_thread<T: Send + 'static>(work: impl AsyncFnOnce() -> T + Se
 }
 
 /// Starts a member that serves at most `limit` client connections.
-async fn start(
+pub async fn start(
     config: &Config,
     listeners: Listeners,
     limit: usize,
@@ -175,12 +176,13 @@ fn dialer(config: &Config) -> Option<Arc<dyn holdfast_raft::dial::Dial>> {
     Some(Arc::new(Dialer(connector.map(Arc::new))))
 }
 
-fn metrics_ports(config: &Config, listeners: Vec<Listener>) -> MetricsPorts {
+/// Serves metrics and probes on `listeners`.
+pub fn metrics_ports(config: &Config, listeners: Vec<Listener>) -> MetricsPorts {
     MetricsPorts::serve(config, limited(listeners, METRICS_CONNECTIONS, WhenFull::CloseOldest))
 }
 
 /// Limits the open connections of each group of listeners.
-fn ports(listeners: Listeners, max_client_connections: usize) -> Ports<AcceptedStream> {
+pub fn ports(listeners: Listeners, max_client_connections: usize) -> Ports<AcceptedStream> {
     let limit = connections_per_group(&listeners, max_client_connections);
     Ports {
         clients: limited(listeners.clients, limit, WhenFull::Wait),
@@ -223,7 +225,7 @@ fn warn_of_quota(limits: &Limits) {
 }
 
 /// The real clock, files and network, without TLS.
-fn platform() -> Platform {
+pub fn platform() -> Platform {
     Platform {
         dial: Arc::new(Dialer(None)),
         clock: Arc::new(SystemClock::new()),
@@ -232,8 +234,3 @@ fn platform() -> Platform {
         engines: holdfast_sled_store::engines(bootstrap::ENGINE_CACHE_BYTES),
     }
 }
-
-// These tests look inside the members, so they are compiled as a part of this module.
-#[cfg(test)]
-#[path = "../../../tests/integration/members/mod.rs"]
-mod members;

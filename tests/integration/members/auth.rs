@@ -124,7 +124,6 @@ const DENIED: &str = "PermissionDenied etcdserver: permission denied";
 
 /// If each keep-alive needed its own entry, the leases would expire in the meantime.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn keep_alives_of_a_stream_share_entries_with_authentication_enabled() {
     const RENEWALS: usize = 300;
     let cluster = cluster(1, &FLAGS).await;
@@ -142,7 +141,6 @@ async fn keep_alives_of_a_stream_share_entries_with_authentication_enabled() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn every_service_authenticates_its_callers() {
     let cluster = cluster(1, &FLAGS).await;
     let channel = cluster[0].connect().await;
@@ -250,7 +248,6 @@ async fn every_service_authenticates_its_callers() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn locks_and_elections_authenticate_their_callers() {
     let cluster = cluster(1, &FLAGS).await;
     let channel = cluster[0].connect().await;
@@ -373,7 +370,6 @@ async fn created(channel: &Channel, token: &str, watches: &[(&str, &str)]) -> Ve
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_denied_watch_is_cancelled_and_the_stream_continues() {
     let cluster = cluster(1, &FLAGS).await;
     let channel = cluster[0].connect().await;
@@ -396,7 +392,6 @@ async fn a_denied_watch_is_cancelled_and_the_stream_continues() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_login_is_valid_on_every_member_until_it_is_invalidated() {
     let cluster = cluster(3, &FLAGS).await;
     let mut channels = Vec::new();
@@ -444,7 +439,6 @@ async fn a_login_is_valid_on_every_member_until_it_is_invalidated() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_key_of_a_cancelled_call_is_deleted_even_if_its_user_was_removed() {
     let cluster = cluster(3, &FLAGS).await;
     let channel = cluster[1].connect().await;
@@ -470,7 +464,6 @@ async fn the_key_of_a_cancelled_call_is_deleted_even_if_its_user_was_removed() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_log_contains_no_passwords_and_no_tokens() {
     let cluster = cluster(1, &FLAGS).await;
     let channel = cluster[0].connect().await;
@@ -495,7 +488,6 @@ async fn the_log_contains_no_passwords_and_no_tokens() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_password_can_be_changed_to_a_given_bcrypt_hash() {
     use base64::engine::{Engine as _, general_purpose::STANDARD};
 

@@ -109,7 +109,6 @@ impl Trio {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_stopping_leader_hands_over_to_the_member_that_has_applied_its_log() {
     let trio = Trio::start(&[LONG_TIMEOUT]).await;
     let _pause = trio.delay_late().await;
@@ -121,7 +120,6 @@ async fn a_stopping_leader_hands_over_to_the_member_that_has_applied_its_log() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_leadership_is_moved_to_a_member_only_when_it_has_caught_up() {
     let trio = Trio::start(&["--election-timeout=2000"]).await;
     let pause = trio.delay_late().await;
@@ -133,7 +131,6 @@ async fn the_leadership_is_moved_to_a_member_only_when_it_has_caught_up() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_dead_leader_is_followed_by_the_member_without_a_backlog() {
     let trio = Trio::start(&[LONG_TIMEOUT]).await;
     let _pause = trio.delay_late().await;
@@ -142,7 +139,6 @@ async fn a_dead_leader_is_followed_by_the_member_without_a_backlog() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_silent_leader_is_followed_by_the_member_without_a_backlog() {
     let trio = Trio::start(&[LONG_TIMEOUT]).await;
     let _pause = trio.delay_late().await;
@@ -151,7 +147,6 @@ async fn a_silent_leader_is_followed_by_the_member_without_a_backlog() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_that_is_behind_and_alone_has_the_newest_log_passes_it_on_and_yields() {
     let trio = Trio::start(&["--election-timeout=2000"]).await;
     let _pause = pause(&trio.late).await;
@@ -163,7 +158,6 @@ async fn a_member_that_is_behind_and_alone_has_the_newest_log_passes_it_on_and_y
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_that_is_handed_the_leadership_while_it_is_behind_passes_it_on() {
     let trio = Trio::start(&["--election-timeout=2000"]).await;
     let _pause = trio.delay_late().await;
@@ -179,7 +173,6 @@ async fn a_member_that_is_handed_the_leadership_while_it_is_behind_passes_it_on(
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn if_all_are_behind_one_leads_until_another_has_caught_up() {
     let trio = Trio::start(&["--election-timeout=2000"]).await;
     let mut pauses = vec![pause(&trio.late).await, pause(&trio.sound).await];
@@ -204,7 +197,6 @@ async fn overview(member: &Running) -> OverviewResponse {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_with_a_short_backlog_that_lasts_is_a_problem_and_has_not_caught_up() {
     let trio = Trio::start(&[LONG_TIMEOUT]).await;
     let pause = trio.delay_late().await;

@@ -36,7 +36,6 @@ async fn filled() -> Running {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_snapshot_does_not_change_while_its_member_accepts_writes() {
     let member = filled().await;
     let node = member.node();
@@ -72,7 +71,6 @@ async fn a_snapshot_does_not_change_while_its_member_accepts_writes() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_number_of_simultaneous_snapshots_is_limited() {
     let member = filled().await;
     let saves = SnapshotStreamer::default();
@@ -105,7 +103,6 @@ async fn the_number_of_simultaneous_snapshots_is_limited() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_snapshot_fails_if_its_client_stops_reading_or_its_member_stops() {
     let member = filled().await;
     let node = member.node();
@@ -132,7 +129,6 @@ async fn a_snapshot_fails_if_its_client_stops_reading_or_its_member_stops() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_restored_member_has_the_state_and_a_new_cluster_id() {
     let member = filled().await;
     let saved = TempDir::new().unwrap();

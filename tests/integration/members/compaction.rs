@@ -27,7 +27,6 @@ async fn compacted_at(members: &[Running], revision: i64) {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn history_is_compacted_by_age_also_after_the_leader_has_died() {
     let mut members = cluster(3, &["--auto-compaction-retention=200ms"]).await;
     let written = write(&members).await;

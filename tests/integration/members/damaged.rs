@@ -10,7 +10,6 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::*;
-use crate::api::Api;
 use holdfast_base::fuzz::mutations_in;
 use holdfast_grpc::dispatch::Dispatch;
 use holdfast_messages::pb::authpb::Permission;
@@ -18,6 +17,7 @@ use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
 use holdfast_messages::pb::etcdserverpb::*;
 use holdfast_messages::pb::holdfastpb::{self as own};
 use holdfast_messages::pb::{v3electionpb as election, v3lockpb as lock};
+use holdfast_server::api::Api;
 
 /// The number of mutated requests per method, unless the environment sets another.
 const MUTATIONS: u64 = 25;
@@ -224,7 +224,6 @@ async fn send(mut services: Dispatch, path: &str, message: &[u8]) -> Option<Stri
 }
 
 #[test]
-#[ignore = "real clock"]
 fn a_damaged_request_to_any_method_is_refused_or_answered() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let member = runtime.block_on(cluster(1, &[])).remove(0);

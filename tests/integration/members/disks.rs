@@ -75,7 +75,6 @@ fn assert_sent_away(status: Status) {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_full_follower_sends_its_clients_away_with_their_places_and_returns() {
     let (members, disks) = with_disks().await;
     let leader = leader_of(&members).await;
@@ -123,7 +122,6 @@ async fn a_full_follower_sends_its_clients_away_with_their_places_and_returns() 
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_low_majority_refuses_growth_and_still_serves_locks() {
     let (members, disks) = with_disks().await;
     let leader = leader_of(&members).await;
@@ -150,7 +148,6 @@ async fn a_low_majority_refuses_growth_and_still_serves_locks() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_low_disk_gives_up_history_although_that_does_not_end_the_shortage() {
     let disk = Arc::new(Stalling::default());
     let members = cluster_of(1, &[], async |it| it.vfs = Arc::new(StallingVfs(disk.clone()))).await;
@@ -167,7 +164,6 @@ async fn a_low_disk_gives_up_history_although_that_does_not_end_the_shortage() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_that_keeps_all_history_refuses_locks_before_its_disk_is_full() {
     let (disk, flags) = (Arc::new(Stalling::default()), ["--holdfast-compact-when-full=false"]);
     let members =
@@ -224,7 +220,6 @@ async fn waits_outlast(members: &[Running], outage: impl Future<Output = ()>) {
 const LONG_OUTAGE: Duration = Duration::from_secs(4);
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_freeze_of_all_disks_ends_no_wait() {
     let (members, disks) = with_disks().await;
     let disks = UnblockOnDrop(disks);
@@ -240,7 +235,6 @@ async fn a_freeze_of_all_disks_ends_no_wait() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn disks_that_are_all_full_end_no_wait() {
     let (members, disks) = with_disks().await;
     let leave_all = |room| {
@@ -257,7 +251,6 @@ async fn disks_that_are_all_full_end_no_wait() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_that_is_about_to_stop_does_not_get_the_leadership_back() {
     let (members, disks) = with_disks().await;
     let leader = leader_of(&members).await;
@@ -274,7 +267,6 @@ async fn a_member_that_is_about_to_stop_does_not_get_the_leadership_back() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn members_that_are_all_full_can_be_read_and_saved_and_recover_with_a_majority() {
     let (members, disks) = with_disks().await;
     for member in &members {
@@ -306,7 +298,6 @@ async fn members_that_are_all_full_can_be_read_and_saved_and_recover_with_a_majo
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_only_voter_keeps_its_holders_on_a_full_disk() {
     let disk = Arc::new(Stalling::default());
     let members = cluster_of(1, &[], async |it| it.vfs = Arc::new(StallingVfs(disk.clone()))).await;

@@ -49,7 +49,6 @@ async fn disarm(channel: Channel, alarm: Alarm) {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_diverged_member_stops_and_the_others_continue() {
     for differing_leads in [false, true] {
         let mut cluster = cluster(3, &[]).await;
@@ -84,7 +83,6 @@ async fn a_diverged_member_stops_and_the_others_continue() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn two_diverged_members_both_raise_the_alarm_and_continue() {
     let cluster = cluster(2, &[]).await;
     let channel = cluster[0].connect().await;
@@ -106,7 +104,6 @@ async fn two_diverged_members_both_raise_the_alarm_and_continue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "real clock"]
 async fn all_members_return_the_same_hash_for_every_readable_revision() {
     const WRITES: i64 = 150;
     let cluster = cluster(3, &["--snapshot-count=100"]).await;

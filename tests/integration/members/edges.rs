@@ -48,7 +48,6 @@ async fn delete(channel: &Channel, key: &str) {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_election_with_clients_of_every_kind_has_one_leader() {
     let cluster = cluster(1, &[]).await;
     latest(&cluster[0]).await;
@@ -79,7 +78,6 @@ async fn an_election_with_clients_of_every_kind_has_one_leader() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_observer_sees_the_next_leader_when_a_leader_without_its_lease_is_removed() {
     observe_a_leader_without_its_lease(true).await;
     observe_a_leader_without_its_lease(false).await;
@@ -134,7 +132,6 @@ async fn lock(channel: &Channel, name: String, lease: i64, limit: Duration) -> R
 
 /// The locks are released at different moments around the deadline of the calls that wait for them.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_caller_with_an_expired_deadline_has_no_lock() {
     const CALL_TIMEOUT: Duration = Duration::from_secs(3);
     const HAND_OVERS: u32 = 75;
@@ -213,7 +210,6 @@ impl LateGrants {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_lock_is_free_again_when_its_grant_arrives_after_the_deadline() {
     let calls = LateGrants::new().await;
     futures::future::join_all((0..LateGrants::COUNT).map(|nth| calls.call(nth))).await;
@@ -223,7 +219,6 @@ async fn a_lock_is_free_again_when_its_grant_arrives_after_the_deadline() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_caller_that_repeats_its_call_after_the_deadline_keeps_the_lock() {
     let calls = LateGrants::new().await;
     let call_again = async |nth| {

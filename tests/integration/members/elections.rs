@@ -36,7 +36,6 @@ async fn next(stream: &mut Streaming<ObserveResponse>) -> (i64, String) {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_election_is_won_observed_and_resigned_and_an_observer_resumes() {
     let cluster = cluster(1, &[]).await;
     let channel = cluster[0].connect().await;
@@ -100,7 +99,6 @@ async fn an_election_is_won_observed_and_resigned_and_an_observer_resumes() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_observer_resumes_on_another_member() {
     let cluster = cluster(3, &[]).await;
     let mut clients = Vec::new();
@@ -125,7 +123,6 @@ async fn an_observer_resumes_on_another_member() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn observers_share_one_watch_and_one_that_resumes_far_back_misses_nothing() {
     let cluster = cluster(1, &[]).await;
     let node = cluster[0].node();
@@ -179,7 +176,6 @@ async fn observers_share_one_watch_and_one_that_resumes_far_back_misses_nothing(
 
 /// With a tracker of its own, the observer would also not notice that its member stops.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_slow_observer_returns_to_the_shared_watch_after_a_compaction() {
     let cluster = cluster(1, &[]).await;
     let node = cluster[0].node();
@@ -207,7 +203,6 @@ async fn a_slow_observer_returns_to_the_shared_watch_after_a_compaction() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_observer_continues_when_the_user_of_the_first_one_is_evicted() {
     let cluster = cluster(1, &FLAGS).await;
     let channel = cluster[0].connect().await;

@@ -49,7 +49,6 @@ impl Engine for Breakable {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_leader_that_rewrites_its_state_hands_over_and_serves() {
     let mut switches = Vec::new();
     let members = cluster_of(3, &[], async |setup| {

@@ -45,7 +45,6 @@ fn id(member: &Running) -> MemberId {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn broken_connections_do_not_depose_a_running_leader() {
     // A check of the leader may take a tenth of the election timeout, and this machine may be busy.
     let (members, proxies) = proxied(&["--election-timeout=10000"]).await;
@@ -76,7 +75,6 @@ async fn broken_connections_do_not_depose_a_running_leader() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_dead_leader_is_replaced_before_the_election_timeout() {
     // No member can start an election by timeout within nine seconds after the last heartbeat.
     const TIMEOUT: Duration = Duration::from_secs(9);
@@ -105,7 +103,6 @@ async fn a_dead_leader_is_replaced_before_the_election_timeout() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_isolated_member_does_not_raise_the_term() {
     let mut members = cluster(3, &[]).await;
     let leader = leader_of(&members).await;
@@ -265,7 +262,6 @@ pub(super) async fn with_disks() -> (Vec<Running>, Vec<Arc<Stalling>>) {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_leader_with_a_stalled_disk_is_replaced_and_later_follows() {
     let (members, disks) = with_disks().await;
     let disks = UnblockOnDrop(disks);
@@ -298,7 +294,6 @@ async fn a_leader_with_a_stalled_disk_is_replaced_and_later_follows() {
 
 /// The disks need longer than an election timeout for all pending writes.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn slow_disks_do_not_change_the_leader() {
     const BYTES_PER_SECOND: u64 = 3 << 20;
     const CLIENTS: usize = 64;
@@ -335,7 +330,6 @@ async fn slow_disks_do_not_change_the_leader() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_follower_with_a_stalled_disk_serves_reads_and_writes() {
     let (members, disks) = with_disks().await;
     let disks = UnblockOnDrop(disks);
@@ -357,7 +351,6 @@ async fn a_follower_with_a_stalled_disk_serves_reads_and_writes() {
 
 /// The target may be removed just before the transfer begins.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_leader_writes_again_after_a_transfer_that_cannot_succeed() {
     let members = cluster(1, &["--election-timeout=500"]).await;
     let node = members[0].node();
@@ -370,7 +363,6 @@ async fn a_leader_writes_again_after_a_transfer_that_cannot_succeed() {
 
 /// The first such sync cannot be told from a stall, so the leader may change at the beginning.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn leadership_does_not_go_round_when_all_syncs_exceed_the_election_timeout() {
     const WRITES_IN_ONE_TERM: usize = 5;
     let (members, disks) = with_disks().await;
@@ -386,7 +378,6 @@ async fn leadership_does_not_go_round_when_all_syncs_exceed_the_election_timeout
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_leader_reports_that_it_commits_nothing_although_its_heartbeats_are_answered() {
     let (members, disks) = with_disks().await;
     let disks = UnblockOnDrop(disks);

@@ -34,7 +34,6 @@ fn is_confirmed<T>(response: &tonic::Response<T>) -> bool {
 const STALE: (Code, &str) = (Code::FailedPrecondition, "holdfast: stale fencing token");
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn fenced_writes_succeed_only_while_the_lock_is_held() {
     let cluster = cluster(1, &[]).await;
     let channel = cluster[0].connect().await;

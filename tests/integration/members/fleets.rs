@@ -96,7 +96,6 @@ fn open() -> Request {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_receiving_member_raises_only_a_marked_ttl_and_a_difference_is_noted() {
     let fleet = Fleet::with(&[]).await;
     let granted = async |at, is_marked: bool, ttl_seconds| {
@@ -126,7 +125,6 @@ async fn the_receiving_member_raises_only_a_marked_ttl_and_a_difference_is_noted
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn routine_renewals_share_entries() {
     let fleet = Fleet::start().await;
     let mut sessions = fleet.open(0, false, 60).await;
@@ -146,7 +144,6 @@ async fn routine_renewals_share_entries() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_stopping_member_asks_the_sessions_that_can_move_and_serves_them_meanwhile() {
     let mut fleet = Fleet::start().await;
     let mut movable = fleet.open(2, true, 2).await;
@@ -166,7 +163,6 @@ async fn a_stopping_member_asks_the_sessions_that_can_move_and_serves_them_meanw
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn no_session_is_asked_when_all_members_stop() {
     let fleet = Fleet::start().await;
     let mut sessions = fleet.open(2, true, 1).await;
@@ -176,7 +172,6 @@ async fn no_session_is_asked_when_all_members_stop() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn attaches_that_lose_a_race_disturb_neither_the_winner_nor_its_waiter() {
     let fleet = Fleet::start().await;
     let enter = || {
@@ -212,7 +207,6 @@ async fn attaches_that_lose_a_race_disturb_neither_the_winner_nor_its_waiter() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn full_members_warn_and_refuse_new_sessions_but_not_living_ones() {
     let fleet = Fleet::start().await;
     let mut monitor = MonitorClient::new(fleet.members[0].connect().await);
@@ -237,7 +231,6 @@ async fn full_members_warn_and_refuse_new_sessions_but_not_living_ones() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_client_whose_first_message_is_late_may_try_again() {
     let fleet = Fleet::start().await;
     let sessions = fleet.members.iter().map(async |member| {

@@ -101,7 +101,6 @@ impl Grant {
 /// Whether a notice is kept back depends on the speed of the machine. So each call is made a second time, while a proxy
 /// holds the grant's entry back.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_first_call_at_a_follower_that_has_served_only_sessions_agrees_with_the_last_grant() {
     use Call::*;
     // The leader must stay, although this machine may be busy.

@@ -57,7 +57,6 @@ async fn ask(member: &Running, path: &str, body: Value) -> Value {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_watch_reports_each_change_when_it_happens() {
     let cluster = cluster(1, &[]).await;
     let mut kv = KvClient::new(cluster[0].connect().await);
@@ -74,7 +73,6 @@ async fn a_watch_reports_each_change_when_it_happens() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_lock_call_returns_a_fencing_token_and_is_cancelled_when_its_client_disconnects() {
     let cluster = cluster(1, &[]).await;
     let member = &cluster[0];
@@ -118,7 +116,6 @@ async fn a_lock_call_returns_a_fencing_token_and_is_cancelled_when_its_client_di
 
 /// The end of the request may arrive much later, or never.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_watch_ends_when_its_client_disconnects_in_the_middle_of_the_request() {
     let cluster = cluster(1, &[]).await;
     let member = &cluster[0];
@@ -141,7 +138,6 @@ async fn a_watch_ends_when_its_client_disconnects_in_the_middle_of_the_request()
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_caller_can_set_a_timeout() {
     let cluster = cluster(1, &[]).await;
     let member = &cluster[0];
@@ -160,7 +156,6 @@ async fn a_caller_can_set_a_timeout() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_slow_reader_does_not_make_the_server_buffer_its_answers() {
     const PAIRS: usize = 60;
     let cluster = cluster(1, &[]).await;
@@ -188,7 +183,6 @@ async fn a_slow_reader_does_not_make_the_server_buffer_its_answers() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_large_pair_is_accepted_and_a_larger_one_refused() {
     let cluster = cluster(1, &[]).await;
     let value = "YWFh".repeat(500_000);

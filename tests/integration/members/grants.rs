@@ -38,7 +38,6 @@ async fn unlock(channel: &Channel, lease: i64) {
 
 /// The leader's answer arrives after the lease has ended and the next caller has the lock.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_grant_that_arrives_late_is_not_passed_to_the_client() {
     const TTL: i64 = 6;
     let (members, proxies) = proxied(&[]).await;
@@ -81,7 +80,6 @@ async fn a_grant_that_arrives_late_is_not_passed_to_the_client() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_that_stops_keeps_only_the_places_of_calls_that_are_repeated() {
     let mut members = cluster(3, &[]).await;
     let stops = members.remove(0);

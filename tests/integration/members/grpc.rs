@@ -47,7 +47,6 @@ async fn puts(member: &Running) -> i64 {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn grpc_over_http_1_is_refused() {
     let cluster = cluster(1, &["--host-whitelist=localhost"]).await;
     let address = cluster[0].endpoint.trim_start_matches("http://");
@@ -65,7 +64,6 @@ async fn grpc_over_http_1_is_refused() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn only_a_well_formed_call_is_applied() {
     let cluster = cluster(1, &[]).await;
     let sender = connect(&cluster[0]).await;
@@ -92,7 +90,6 @@ async fn only_a_well_formed_call_is_applied() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn metadata_above_the_limit_fail_one_call_and_not_its_connection() {
     let cluster = cluster(1, &[]).await;
     let sender = connect(&cluster[0]).await;

@@ -62,7 +62,6 @@ async fn check(member: &Running, expected: &[(&str, u16, &str, &str)]) {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn version_and_health_probes_answer_like_etcd() {
     let cluster = cluster(1, &[]).await;
     let member = &cluster[0];
@@ -97,7 +96,6 @@ async fn version_and_health_probes_answer_like_etcd() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn probes_report_alarms_unless_they_are_excluded() {
     let cluster = cluster(1, &[]).await;
     let member = &cluster[0];
@@ -144,7 +142,6 @@ async fn probes_report_alarms_unless_they_are_excluded() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_without_a_leader_is_live_and_not_ready() {
     let mut cluster = cluster(3, &[]).await;
     let member = cluster.remove(0);
@@ -236,7 +233,6 @@ const METRICS: &[(&str, &[&str])] = &[
 ];
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn all_metrics_of_etcds_dashboard_exist() {
     let cluster = cluster(3, &["--metrics=extensive"]).await;
     for member in &cluster {

@@ -63,7 +63,6 @@ fn names(survey: &Value) -> Vec<String> {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn our_own_calls_and_streams_work_in_json_and_errors_have_their_reason() {
     let cluster = cluster(1, &[]).await;
     let member = &cluster[0];
@@ -105,7 +104,6 @@ async fn our_own_calls_and_streams_work_in_json_and_errors_have_their_reason() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn all_routes_refuse_foreign_origins_and_unknown_names_unless_they_are_allowed() {
     let flags = ["--cors=https://admin.example,http://proxy:8", "--host-whitelist=here,localhost"];
     let (plain, listing, open) =
@@ -152,7 +150,6 @@ async fn all_routes_refuse_foreign_origins_and_unknown_names_unless_they_are_all
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn only_browsers_are_led_to_the_page_and_a_flag_turns_it_off() {
     let (on, off) = tokio::join!(cluster(1, &[]), cluster(1, &["--holdfast-ui=false"]));
     let browser = "Accept: text/html,*/*\r\n";
@@ -172,7 +169,6 @@ async fn only_browsers_are_led_to_the_page_and_a_flag_turns_it_off() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_survey_has_the_longest_waits_first_and_only_what_its_caller_may_read() {
     let cluster = cluster(1, &["--bcrypt-cost=4"]).await;
     let member = &cluster[0];
@@ -223,7 +219,6 @@ async fn a_survey_has_the_longest_waits_first_and_only_what_its_caller_may_read(
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn every_member_has_the_same_history_also_after_the_loss_of_the_leader() {
     let mut cluster = cluster(3, &[]).await;
     let leader = cluster.remove(leader_of(&cluster).await);
@@ -254,7 +249,6 @@ async fn every_member_has_the_same_history_also_after_the_loss_of_the_leader() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn both_versions_of_reflection_describe_the_services_of_clients() {
     let cluster = cluster(1, &[]).await;
     // The versions have equal messages in different packages.

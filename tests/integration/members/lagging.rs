@@ -39,7 +39,6 @@ impl Proxied {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_lagging_follower_renews_a_lease_that_it_has_not_applied() {
     let cluster = Proxied::start().await;
     let [leader, follower] = [cluster.leader, cluster.follower].map(|n| cluster.members[n].node());
@@ -55,7 +54,6 @@ async fn a_lagging_follower_renews_a_lease_that_it_has_not_applied() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn no_renewal_for_a_grant_overtakes_the_loss_of_its_key() {
     let cluster = Proxied::start().await;
     let [leader, follower] = [cluster.leader, cluster.follower].map(|n| cluster.members[n].node());
@@ -82,7 +80,6 @@ async fn no_renewal_for_a_grant_overtakes_the_loss_of_its_key() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn no_renewal_of_a_session_overtakes_the_loss_of_its_key() {
     let cluster = Proxied::start().await;
     let (leader, follower) =
@@ -103,7 +100,6 @@ async fn no_renewal_of_a_session_overtakes_the_loss_of_its_key() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_renewal_waits_for_only_one_of_the_large_writes_of_all_members() {
     const LARGE: usize = 300 << 10;
     let cluster = Proxied::start().await;
@@ -133,7 +129,6 @@ async fn a_renewal_waits_for_only_one_of_the_large_writes_of_all_members() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_grant_that_a_lagging_follower_answers_late_is_renewed_first() {
     let cluster = Proxied::start().await;
     let leader = cluster.members[cluster.leader].node();
@@ -154,7 +149,6 @@ async fn a_grant_that_a_lagging_follower_answers_late_is_renewed_first() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_follower_that_cannot_catch_up_does_not_call_a_new_token_invalid() {
     let cluster = Proxied::start_with("--election-timeout=3000").await;
     let (leader, follower) = (&cluster.members[cluster.leader], &cluster.members[cluster.follower]);

@@ -78,7 +78,6 @@ fn large_calls(client: &KvClient<Channel>, gone: i64) -> Vec<BoxFuture<'static, 
 /// The runtime has one thread for blocking work, and that thread is busy. Calls that do not need it must be
 /// answered.
 #[test]
-#[ignore = "real clock"]
 fn small_answers_do_not_wait_for_large_ones() {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().max_blocking_threads(1).build().unwrap();

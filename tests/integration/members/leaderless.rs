@@ -30,7 +30,6 @@ pub(super) async fn end_of<T>(stream: &mut tonic::Streaming<T>) -> Status {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn calls_that_wait_or_watch_end() {
     let mut cluster = cluster(2, &["--election-timeout=500", "--heartbeat-interval=50"]).await;
     let (node, channel) = (cluster[0].node().clone(), cluster[0].connect().await);
@@ -90,7 +89,6 @@ impl Dial for Network {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn etcds_waiters_share_their_retries_and_continue_when_the_same_leader_is_back() {
     const WAITERS: usize = 300;
     let (network, mut proxies) = (Arc::new(Network::default()), Vec::new());

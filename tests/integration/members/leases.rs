@@ -21,7 +21,6 @@ use holdfast_state_machine::testing::{grant, put_on};
 /// There are more requests than can be in progress at once, some for leases that do not exist, and some for
 /// the same lease twice in a row. The client closes its side immediately.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn keep_alives_are_answered_in_order() {
     let members = cluster(1, &[]).await;
     let mut leases = LeaseClient::new(members[0].connect().await);
@@ -42,7 +41,6 @@ async fn keep_alives_are_answered_in_order() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_idle_keep_alive_stream_ends_with_the_reason_when_the_member_stops() {
     let member = cluster(1, &[]).await.remove(0);
     let mut leases = LeaseClient::new(member.connect().await);
@@ -76,7 +74,6 @@ impl Wake for Woken {
 
 /// With several threads the caller may continue immediately when it is woken.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_applied_index_includes_an_entry_when_its_caller_is_woken() {
     let members = cluster(1, &[]).await;
     let node = members[0].node();
@@ -96,7 +93,6 @@ async fn the_applied_index_includes_an_entry_when_its_caller_is_woken() {
 
 /// The renewal waits for a leader, which is never elected.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_renewal_ends_when_the_member_stops() {
     let mut members = cluster(3, &[]).await;
     let member = members.remove(0);
@@ -111,7 +107,6 @@ async fn a_renewal_ends_when_the_member_stops() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn leases_are_listed_in_order_of_expiry() {
     let members = cluster(1, &[]).await;
     let mut leases = LeaseClient::new(members[0].connect().await);
@@ -126,7 +121,6 @@ async fn leases_are_listed_in_order_of_expiry() {
 
 /// Responses of this size are built outside the runtime.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn long_lists_of_leases_and_of_their_keys_are_complete() {
     let members = cluster(1, &[]).await;
     let ids: Vec<i64> = (1..=1_100).collect();

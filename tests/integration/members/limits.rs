@@ -39,7 +39,6 @@ async fn write(member: &Running, success: Vec<TxnOp>) -> Result<Reply, Failure> 
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_command_that_no_member_could_decode_is_refused() {
     let cluster = cluster(1, &[]).await;
     let range = TxnOp::Range(Range::all(KeyRange::One(Bytes::from_static(b"k"))));
@@ -49,7 +48,6 @@ async fn a_command_that_no_member_could_decode_is_refused() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_transaction_that_scans_too_many_keys_is_refused() {
     let cluster = cluster(1, &[]).await;
     let keys = (0..10_000).map(|number| put(format!("{number:05}")));
@@ -76,7 +74,6 @@ async fn a_transaction_that_scans_too_many_keys_is_refused() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_watch_request_that_is_too_large_is_refused_like_in_etcd() {
     let cluster = cluster(1, &["--max-request-bytes=1000"]).await;
     let create = WatchCreateRequest { key: vec![b'k'; 1 << 20].into(), ..Default::default() };
@@ -94,7 +91,6 @@ async fn a_watch_request_that_is_too_large_is_refused_like_in_etcd() {
 
 /// Uses HTTP/2 directly, because a client of tonic has its own timer and returns another error.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_call_past_its_deadline_returns_deadline_exceeded() {
     let cluster = cluster(1, &[]).await;
     let request = LockRequest { name: "name".into(), lease: 0 };
@@ -124,7 +120,6 @@ async fn a_call_past_its_deadline_returns_deadline_exceeded() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn long_peer_urls_are_refused() {
     let cluster = cluster(1, &[]).await;
     let mut client = ClusterClient::new(cluster[0].connect().await);

@@ -51,7 +51,6 @@ async fn check_list(channel: &Channel) -> i64 {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_long_list_shows_the_locks_of_one_revision() {
     let cluster = cluster(1, &["--max-txn-ops=1000"]).await;
     latest(&cluster[0]).await;
@@ -87,7 +86,6 @@ async fn enqueue(channel: &Channel, name: &str, lease: i64, value: &str) {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn long_names_and_values_are_listed_within_the_default_limit_of_a_client() {
     let cluster = cluster(1, &[]).await;
     latest(&cluster[0]).await;

@@ -43,7 +43,6 @@ async fn standing(client: &mut Client, name: &'static str, token: i64) -> Standi
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_lock_is_taken_seen_and_given_up() {
     let cluster = cluster(1, &[]).await;
     let mut locks = client(&cluster[0]).await;
@@ -89,7 +88,6 @@ async fn a_lock_is_taken_seen_and_given_up() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_lock_is_held_until_each_of_its_counted_holds_is_released() {
     let cluster = cluster(1, &[]).await;
     let mut locks = client(&cluster[0]).await;
@@ -117,7 +115,6 @@ async fn a_lock_is_held_until_each_of_its_counted_holds_is_released() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn too_large_requests_are_refused_and_the_longest_allowed_name_works() {
     const MAX_BYTES: usize = 6 << 20;
     let cluster = cluster(2, &[&format!("--max-request-bytes={MAX_BYTES}")]).await;
@@ -168,7 +165,6 @@ async fn too_large_requests_are_refused_and_the_longest_allowed_name_works() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn refusals_have_suitable_codes() {
     let cluster = cluster(1, &[]).await;
     let mut locks = client(&cluster[0]).await;
@@ -203,7 +199,6 @@ async fn refusals_have_suitable_codes() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn recipes_and_etcds_service_share_queues_with_this_service_and_are_listed() {
     let cluster = cluster(1, &[]).await;
     latest(&cluster[0]).await;
@@ -255,7 +250,6 @@ async fn recipes_and_etcds_service_share_queues_with_this_service_and_are_listed
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn callers_of_etcds_services_are_listed_with_address_and_times() {
     let cluster = cluster(1, &[]).await;
     let (node, channel) = (cluster[0].node(), cluster[0].connect().await);
@@ -283,7 +277,6 @@ async fn callers_of_etcds_services_are_listed_with_address_and_times() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_holder_is_notified_when_it_loses_the_lock() {
     let cluster = cluster(1, &[]).await;
     let mut locks = client(&cluster[0]).await;
@@ -327,7 +320,6 @@ async fn a_holder_is_notified_when_it_loses_the_lock() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn any_member_forwards_release_requests_and_reports_changes() {
     let cluster = cluster(3, &[]).await;
     let mut clients = Vec::new();
@@ -381,7 +373,6 @@ async fn any_member_forwards_release_requests_and_reports_changes() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_watch_that_accepts_changes_gets_whole_states_only_around_waiters() {
     let cluster = cluster(1, &[]).await;
     latest(&cluster[0]).await;

@@ -8,7 +8,6 @@ use holdfast_mvcc::Put;
 use holdfast_state_machine::Command;
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn answers_have_headers_like_in_etcd_and_all_members_return_the_same_hash() {
     let cluster = cluster(3, &[]).await;
     let put = Put {

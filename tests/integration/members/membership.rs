@@ -10,7 +10,6 @@ fn add(port: usize, learner: bool) -> Change {
 
 /// Each of many simultaneous changes on all members is made once, and all members return the same list.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn simultaneous_changes_are_made_one_after_another() {
     const EACH: usize = 4;
     let cluster = cluster(3, &["--strict-reconfig-check=false"]).await;
@@ -48,7 +47,6 @@ async fn simultaneous_changes_are_made_one_after_another() {
 
 /// Only one of the calls that add the last allowed learner succeeds.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn rules_also_apply_to_simultaneous_changes() {
     let flags = ["--strict-reconfig-check=false", "--max-learners=2"];
     let cluster = cluster(3, &flags).await;
@@ -68,7 +66,6 @@ async fn rules_also_apply_to_simultaneous_changes() {
 /// Two of three members are running, so the second must not be removed, although it did not answer the last
 /// ping.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_that_is_back_is_not_treated_as_one_that_is_down() {
     let cluster = ScriptedCluster::new().await;
     let node = &cluster.member.node;

@@ -20,7 +20,6 @@ fn delete(key: &'static str) -> DeleteRange {
 
 /// The last three commands are how recipe clients unlock, each with a lock of its own.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn renewals_and_unlocks_do_not_wait_for_other_writes() {
     let members = cluster(1, &[]).await;
     let node = members[0].node();

@@ -5,9 +5,9 @@ use tokio::net::TcpStream;
 
 use super::http::ask_at;
 use super::*;
+use holdfast_server::process::METRICS_CONNECTIONS;
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_probe_is_answered_beside_any_number_of_idle_connections() {
     let config = Program::parse_from(["holdfast"]).server.check_with([], 2).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -35,7 +35,6 @@ fn plain_put(key: impl Into<bytes::Bytes>) -> PutRequest {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn every_answer_contains_the_lease_its_ttl_and_the_fencing_token() {
     let cluster = cluster(1, &[]).await;
     let channel = cluster[0].connect().await;
@@ -58,7 +57,6 @@ async fn every_answer_contains_the_lease_its_ttl_and_the_fencing_token() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_key_that_lost_its_lease_is_not_granted_and_a_waiter_cannot_proclaim() {
     let cluster = cluster(1, &[]).await;
     let channel = cluster[0].connect().await;
@@ -110,7 +108,6 @@ async fn a_key_that_lost_its_lease_is_not_granted_and_a_waiter_cannot_proclaim()
 /// Before the call checks again, its key is deleted, another key with the same name is created, and that key
 /// becomes the first.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_call_whose_key_was_replaced_ends() {
     let cluster = cluster(1, &[]).await;
     let node = cluster[0].node();
@@ -143,7 +140,6 @@ async fn a_call_whose_key_was_replaced_ends() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn unlock_deletes_any_key_only_if_configured_like_etcd() {
     for (flags, deleted) in [(&["--holdfast-unlock=etcd"][..], "true"), (&[][..], "false")] {
         let cluster = cluster(1, flags).await;
@@ -157,7 +153,6 @@ async fn unlock_deletes_any_key_only_if_configured_like_etcd() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_lease_that_the_server_made_is_left_to_its_caller_and_ends_with_the_release() {
     for flags in [&[][..], &["--holdfast-unlock=etcd"]] {
         let cluster = cluster(1, flags).await;
@@ -185,7 +180,6 @@ async fn a_lease_that_the_server_made_is_left_to_its_caller_and_ends_with_the_re
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn unlock_with_the_name_of_a_held_lock_names_the_mistake() {
     let cluster = cluster(1, &[]).await;
     let mut locks = LockClient::new(cluster[0].connect().await);
@@ -200,7 +194,6 @@ async fn unlock_with_the_name_of_a_held_lock_names_the_mistake() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_caller_names_its_owner_in_metadata() {
     fn by<T>(owner: &str, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
@@ -222,7 +215,6 @@ async fn a_caller_names_its_owner_in_metadata() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_lock_waits_for_the_users_of_rw_mutex_that_came_before() {
     let cluster = cluster(1, &[]).await;
     let (channel, node) = (cluster[0].connect().await, cluster[0].node());
@@ -254,7 +246,6 @@ async fn a_lock_waits_for_the_users_of_rw_mutex_that_came_before() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn leases_made_by_the_server_are_counted() {
     let cluster = cluster(1, &[]).await;
     let channel = cluster[0].connect().await;

@@ -16,7 +16,6 @@ use holdfast_state_machine::Command;
 /// index that was sent between them has the same last entry as the second one. If the second answer counted
 /// for it, it would confirm a read that began after the election.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_answer_from_before_an_election_does_not_confirm_a_later_read() {
     let cluster = ScriptedCluster::new().await;
     let follower = &cluster.second;
@@ -64,7 +63,6 @@ async fn an_answer_from_before_an_election_does_not_confirm_a_later_read() {
 
 /// openraft takes the late answer to one heartbeat for that to the next. The follower may have voted between them.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_late_answer_to_a_heartbeat_does_not_confirm_a_later_read() {
     // With a longer timeout, the leader would replace the stream before it sends the next heartbeat.
     let cluster = ScriptedCluster::with_election_timeout(Duration::from_secs(8)).await;
@@ -89,7 +87,6 @@ async fn the_late_answer_to_a_heartbeat_does_not_confirm_a_later_read() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_follower_confirms_its_own_read_only_as_a_voter_of_the_same_term() {
     let cluster = ScriptedCluster::new().await;
     let node = &cluster.member.node;
@@ -118,7 +115,6 @@ async fn a_follower_confirms_its_own_read_only_as_a_voter_of_the_same_term() {
 /// Both clients have failed to change the key. So the second may read it only after the first has written it,
 /// or, as here, after 5 ms.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn clients_that_compete_for_a_key_read_it_in_turn() {
     let members = cluster(1, &[]).await;
     let mut clients = Vec::new();

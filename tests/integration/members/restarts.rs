@@ -9,7 +9,6 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 
 use super::http::ask_at;
 use super::*;
-use crate::config::Config;
 use holdfast_backup::new_cluster::NewMember;
 use holdfast_backup::{offline, restore};
 use holdfast_base::blocking::blocking;
@@ -22,6 +21,7 @@ use holdfast_mvcc::Put;
 use holdfast_node::Sizes;
 use holdfast_raft::log_store::{LogOptions, LogStore};
 use holdfast_raft::types::{LogEntry, LogId, Payload};
+use holdfast_server::config::Config;
 use holdfast_sled_store::MemoryEngines;
 use holdfast_state_machine::{
     Alarm, AlarmKind, Command, CommandEntry, Enqueue, Origin, RestoreRebase,
@@ -207,7 +207,6 @@ fn put(key: &'static str) -> Command {
 /// Neither the member that is behind nor the one without data has the last write. Together they would be a
 /// majority.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_founder_without_its_data_does_not_vote_and_stops() {
     let founders = Founders::new().await;
     let [zero, one, two] = founders.start_all().await;
@@ -239,14 +238,12 @@ async fn a_founder_without_its_data_does_not_vote_and_stops() {
 
 /// The member could elect another one that does not have the last write either.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_with_an_earlier_copy_of_its_data_stops() {
     restart_with_an_earlier_copy(false).await;
 }
 
 /// The new leader has no confirmation from this member yet, but the other member has.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_earlier_copy_is_found_after_a_change_of_leader() {
     restart_with_an_earlier_copy(true).await;
 }
@@ -297,7 +294,6 @@ async fn restart_with_an_earlier_copy(leader_changes: bool) {
 
 /// It lacks no entry, so it passes the checks at its start.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_clone_at_another_address_does_not_publish_its_client_url() {
     let mut founders = Founders::new().await;
     let mut members = Vec::from(founders.start_all().await);
@@ -319,7 +315,6 @@ async fn a_clone_at_another_address_does_not_publish_its_client_url() {
 
 /// The third founder starts late or never, and the others restart in the meantime.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn two_founders_begin_the_cluster_without_the_third() {
     let mut founders = Founders::new().await;
     founders.flags = &["--holdfast-wait-for-founders=1s"];
@@ -352,7 +347,6 @@ async fn two_founders_begin_the_cluster_without_the_third() {
 
 /// One founder has lost its data, another has never run, and the third one's machine boots more slowly.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn founders_that_lost_their_data_wait_for_the_one_that_has_it() {
     let mut founders = Founders::new().await;
     founders.flags = &["--holdfast-wait-for-founders=0s"];
@@ -379,7 +373,6 @@ async fn founders_that_lost_their_data_wait_for_the_one_that_has_it() {
 
 /// While a founder waits for the others, its data contains no members yet.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_founder_that_waits_can_be_restarted_with_other_founders() {
     let mut founders = Founders::new().await;
     founders.others = ",m3=http://127.0.7.4:1";
@@ -393,7 +386,6 @@ async fn a_founder_that_waits_can_be_restarted_with_other_founders() {
 
 /// As in etcd, the members are those in the data.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn founders_restart_with_a_longer_initial_cluster() {
     let mut founders = Founders::new().await;
     let members = founders.start_all().await;
@@ -439,7 +431,6 @@ async fn append_uncommitted(log: PathBuf, command: Command) {
 
 /// The state is loaded while the log is opened.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_with_a_damaged_log_unlocks_its_directory() {
     let founders = Founders::new().await;
     let members = founders.start_all().await;
@@ -473,7 +464,6 @@ async fn a_member_with_a_damaged_log_unlocks_its_directory() {
 
 /// Two of three have lost their disks, and the third was killed before its state was flushed.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_new_cluster_can_be_made_from_all_data_of_the_last_member() {
     let founders = Founders::new().await;
     let members = founders.start_all().await;
@@ -574,7 +564,6 @@ async fn alone_on(disk: &MemVfs) -> Started {
 
 /// The second power cut happens just after the log was purged.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn two_power_cuts_leave_no_gap_between_state_and_log() {
     let disk = MemVfs::default();
     disk.simulate_time(1, Duration::from_micros(100));
@@ -606,7 +595,6 @@ async fn two_power_cuts_leave_no_gap_between_state_and_log() {
 
 /// The member could not raise the alarm before it stopped.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_that_finds_its_state_diverged_at_the_start_raises_the_alarm_and_stops() {
     let founders = Founders::new().await;
     let [zero, one, two] = founders.start_all().await;
@@ -638,7 +626,6 @@ async fn a_member_that_finds_its_state_diverged_at_the_start_raises_the_alarm_an
 /// A single member cannot answer calls that need a majority. But it should serve its data, and appear live,
 /// so that it is not restarted again and again.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_member_that_restarts_alone_serves_serializable_reads() {
     let founders = Founders::new().await;
     let members = founders.start_all().await;

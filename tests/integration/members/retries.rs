@@ -91,7 +91,6 @@ async fn give_up(call: LockCall) {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_cancelled_call_does_not_undo_the_repeated_one() {
     let scene = Fixture::without_commits().await;
     let other = scene.new_lease().await;
@@ -117,7 +116,6 @@ async fn a_cancelled_call_does_not_undo_the_repeated_one() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn calls_that_were_all_cancelled_leave_no_key() {
     let scene = Fixture::without_commits().await;
     scene.stall(true);
@@ -137,7 +135,6 @@ async fn acquire(channel: &Channel, lease: i64) -> Result<AcquireResponse, Statu
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_holder_that_repeats_its_call_is_not_refused() {
     let scene = Fixture::without_commits().await;
     let held = acquire(&scene.channel, scene.lease).await.unwrap();
@@ -152,7 +149,6 @@ async fn a_holder_that_repeats_its_call_is_not_refused() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_holder_that_repeats_its_call_without_a_majority_gets_an_unknown_outcome() {
     let mut cluster = cluster(2, &[]).await;
     let channel = cluster[0].connect().await;
@@ -166,7 +162,6 @@ async fn a_holder_that_repeats_its_call_without_a_majority_gets_an_unknown_outco
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_grant_that_its_caller_does_not_receive_is_undone() {
     let scene = Fixture::without_commits().await;
     let node = scene.cluster[0].node();
@@ -223,7 +218,6 @@ async fn hang_up_after<T>(mut polls: u128, call: impl Future<Output = T>) -> Opt
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_loss_is_not_recorded_as_a_release_whenever_its_caller_hangs_up() {
     let scene = Fixture::without_commits().await;
     let node = scene.cluster[0].node();

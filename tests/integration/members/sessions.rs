@@ -177,7 +177,6 @@ async fn three() -> Vec<Running> {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_semaphore_is_shared_through_all_members_and_excludes_the_lock_service() {
     let members = three().await;
     let [mut a, mut b, mut c] = [
@@ -231,7 +230,6 @@ async fn a_semaphore_is_shared_through_all_members_and_excludes_the_lock_service
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_session_continues_on_another_member_after_the_leader_dies() {
     let mut members = three().await;
     let mut old = Stream::open(&members[1]).await;
@@ -258,7 +256,6 @@ async fn a_session_continues_on_another_member_after_the_leader_dies() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn streams_outlive_their_leaders_and_each_command_takes_effect_once() {
     let members = three().await;
     let mut streams = futures::future::join_all(members.iter().map(Stream::open)).await;
@@ -288,7 +285,6 @@ fn too_large_for_a_full_log(id: u64) -> Enter {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn requests_that_arrive_one_by_one_at_a_full_log_share_one_turn() {
     let members = cluster(1, &[]).await;
     let (mut stream, node) = (Stream::open(&members[0]).await, members[0].node());
@@ -309,7 +305,6 @@ async fn requests_that_arrive_one_by_one_at_a_full_log_share_one_turn() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_ping_and_a_release_pass_the_waiting_requests_of_their_stream() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
@@ -326,7 +321,6 @@ async fn a_ping_and_a_release_pass_the_waiting_requests_of_their_stream() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn unread_answers_count_against_the_budgets_of_follower_and_leader() {
     let members = three().await;
     let (mut stream, name) = (Stream::open(&members[1]).await, "n".repeat(500_000));
@@ -349,7 +343,6 @@ async fn unread_answers_count_against_the_budgets_of_follower_and_leader() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_latest_of_several_requests_to_release_is_sent() {
     let members = cluster(1, &[]).await;
     let (mut stream, node) = (Stream::open(&members[0]).await, members[0].node());
@@ -376,7 +369,6 @@ async fn the_latest_of_several_requests_to_release_is_sent() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_last_token_of_a_session_serves_only_it_until_the_password_changes() {
     let members = cluster(1, &FLAGS).await;
     let (member, node) = (&members[0], members[0].node());
@@ -411,7 +403,6 @@ async fn the_last_token_of_a_session_serves_only_it_until_the_password_changes()
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_signed_token_serves_its_session_only_until_it_expires() {
     let key = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&key, [7; 32]).unwrap();
@@ -431,7 +422,6 @@ async fn a_signed_token_serves_its_session_only_until_it_expires() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_user_without_rights_is_neither_granted_nor_renewed_but_holds_until_its_lease_ends() {
     let members = cluster(1, &FLAGS).await;
     let member = &members[0];
@@ -453,7 +443,6 @@ async fn a_user_without_rights_is_neither_granted_nor_renewed_but_holds_until_it
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_stream_is_invited_back_only_by_a_member_that_follows_a_new_leader() {
     let mut members = three().await;
     let is_invited = async |stream: &mut Stream| {
@@ -479,7 +468,6 @@ async fn a_stream_is_invited_back_only_by_a_member_that_follows_a_new_leader() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_waiters_of_a_client_that_is_gone_are_skipped() {
     let members = three().await;
     let mut holder = Stream::open(&members[0]).await;
@@ -499,7 +487,6 @@ async fn the_waiters_of_a_client_that_is_gone_are_skipped() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_backlog_of_forwarded_sessions_does_not_hold_up_another() {
     let members = three().await;
     let mut bystander = Stream::open(&members[1]).await;
@@ -528,7 +515,6 @@ async fn the_backlog_of_forwarded_sessions_does_not_hold_up_another() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn attached_confirms_only_the_listed_grants_that_nothing_has_disturbed() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
@@ -578,7 +564,6 @@ async fn attached_confirms_only_the_listed_grants_that_nothing_has_disturbed() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_loss_is_sent_before_a_later_renewal() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
@@ -604,7 +589,6 @@ async fn a_loss_is_sent_before_a_later_renewal() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn commands_take_effect_in_order_and_bad_ones_are_refused() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
@@ -655,7 +639,6 @@ async fn commands_take_effect_in_order_and_bad_ones_are_refused() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn observers_see_exclusive_places_lead_and_waiters_can_be_asked() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
@@ -704,7 +687,6 @@ async fn observers_see_exclusive_places_lead_and_waiters_can_be_asked() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_exit_code_is_noted_with_the_close_unless_the_hold_was_lost() {
     let members = cluster(1, &[]).await;
     let member = &members[0];
@@ -727,7 +709,6 @@ async fn an_exit_code_is_noted_with_the_close_unless_the_hold_was_lost() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_session_belongs_to_its_user() {
     let members = cluster(1, &FLAGS).await;
     let member = &members[0];
@@ -758,7 +739,6 @@ async fn a_session_belongs_to_its_user() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_client_at_the_peer_port_is_sent_to_the_client_port() {
     let members = cluster(1, &[]).await;
     let url = members[0].node().replica.members()[0].peer_urls[0].clone();
@@ -768,7 +748,6 @@ async fn a_client_at_the_peer_port_is_sent_to_the_client_port() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_requests_of_a_session_queue_in_their_order_whatever_their_sizes() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;

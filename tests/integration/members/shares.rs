@@ -11,7 +11,6 @@ async fn post(member: &Running, verb: &str, body: &Value) -> Value {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_repeated_poll_keeps_its_place_and_finds_its_grant() {
     let members = cluster(1, &[]).await;
     let (member, budget) = (&members[0], members[0].node().memory_guard.client_budget());

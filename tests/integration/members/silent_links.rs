@@ -92,7 +92,6 @@ async fn writes_and_reads(node: &Node) {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_bare_majority_replaces_each_silent_connection_and_the_third_member_returns_quietly() {
     let network = Arc::new(Mutex::new(Network::default()));
     // Only the faults may cause an election, although this machine may be busy.

@@ -11,7 +11,6 @@ const BYTES_PER_SECOND: usize = 125_000;
 /// The value needs longer than the call timeout on the one slow link: first on that to the leader, in the other cluster
 /// on that to a follower. A sender that gives up starts again, so the value would never arrive.
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_large_write_crosses_a_slow_link() {
     let run = async |slow_after_leader: usize| {
         // The leader must stay, although this machine may be busy.

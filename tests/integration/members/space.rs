@@ -1,5 +1,6 @@
 //! Quota and alarms.
 
+use futures::{StreamExt, stream};
 use tonic::{Code, Status};
 
 use super::*;
@@ -40,7 +41,6 @@ fn request(action: AlarmAction, member_id: u64, alarm: AlarmType) -> AlarmReques
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_full_store_refuses_writes_until_it_is_compacted() {
     let cluster = cluster(3, &[QUOTA, KEEPS_HISTORY]).await;
     for member in &cluster {
@@ -131,7 +131,6 @@ async fn delete_all(kv: &mut KvClient<Channel>) -> i64 {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_full_store_grants_locks_on_all_members_unless_an_operator_has_raised_the_alarm() {
     let cluster = cluster(3, &[QUOTA]).await;
     let mut kv = fill(&cluster[0]).await;
@@ -160,7 +159,6 @@ async fn a_full_store_grants_locks_on_all_members_unless_an_operator_has_raised_
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_history_of_locks_uses_up_the_reserve_only_if_it_must_be_kept() {
     for (flags, expected) in [(&[QUOTA][..], 40), (&[QUOTA, KEEPS_HISTORY], 14)] {
         let cluster = cluster(1, flags).await;
@@ -179,7 +177,6 @@ async fn the_history_of_locks_uses_up_the_reserve_only_if_it_must_be_kept() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_burst_of_large_writes_on_all_members_waits_for_compactions() {
     let cluster = cluster(3, &[QUOTA]).await;
     let writers = (0..6).map(async |writer| {
@@ -198,7 +195,6 @@ async fn a_burst_of_large_writes_on_all_members_waits_for_compactions() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn deleting_keys_ends_the_alarm_and_watches_follow() {
     let cluster = cluster(1, &[QUOTA]).await;
     let mut kv = fill(&cluster[0]).await;
@@ -219,7 +215,6 @@ async fn deleting_keys_ends_the_alarm_and_watches_follow() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_cluster_that_keeps_its_history_has_room_after_a_compaction_at_a_large_delete() {
     let cluster = cluster(1, &[QUOTA, KEEPS_HISTORY]).await;
     let mut kv = fill(&cluster[0]).await;
@@ -230,7 +225,6 @@ async fn a_cluster_that_keeps_its_history_has_room_after_a_compaction_at_a_large
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_leader_clears_the_alarm_of_a_dead_member_and_leaves_that_of_an_operator() {
     let mut cluster = cluster(3, &[QUOTA]).await;
     fill(&cluster[2]).await;
@@ -246,7 +240,6 @@ async fn the_leader_clears_the_alarm_of_a_dead_member_and_leaves_that_of_an_oper
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_write_that_can_never_fit_is_refused_without_an_alarm() {
     let cluster = cluster(1, &[QUOTA]).await;
     let mut kv = KvClient::new(cluster[0].connect().await);
@@ -255,7 +248,6 @@ async fn a_write_that_can_never_fit_is_refused_without_an_alarm() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn without_a_quota_nothing_is_refused() {
     let cluster = cluster(1, &["--quota-backend-bytes=-1"]).await;
     let channel = cluster[0].connect().await;
@@ -275,7 +267,6 @@ fn noise(seed: &mut u64, len: usize) -> bytes::Bytes {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn compacted_data_is_removed_from_disk_without_a_restart() {
     const TXNS: usize = 400;
     const PUTS: usize = 100;
@@ -327,7 +318,6 @@ async fn compacted_data_is_removed_from_disk_without_a_restart() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn puts_that_keep_their_value_count_it_against_the_quota() {
     const VALUE_BYTES: usize = 200_000;
     let cluster = cluster(1, &[QUOTA, KEEPS_HISTORY]).await;

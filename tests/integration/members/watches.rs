@@ -6,7 +6,6 @@ use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
 use holdfast_messages::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_idle_watch_receives_progress_notifications_at_the_configured_interval() {
     let cluster = cluster(1, &["--watch-progress-notify-interval=100ms"]).await;
     let create =

@@ -19,7 +19,6 @@ async fn rotate(channel: &Channel, password: &str, keep_old_seconds: u64) -> Res
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_tokens_of_an_old_password_end_with_it_and_those_of_the_new_one_stay() {
     let key = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&key, [7; 32]).unwrap();
@@ -62,7 +61,6 @@ async fn the_tokens_of_an_old_password_end_with_it_and_those_of_the_new_one_stay
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_next_leader_ends_an_old_password_at_its_deadline() {
     let mut members = cluster(3, &FLAGS).await;
     latest(&members[0]).await;
@@ -86,7 +84,6 @@ async fn the_next_leader_ends_an_old_password_at_its_deadline() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_right_to_make_backups_allows_nothing_else() {
     let members = cluster(1, &FLAGS).await;
     let channel = members[0].connect().await;

@@ -16,7 +16,6 @@ fn write() -> Command {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_waiting_write_or_read_is_refused_only_if_its_own_login_has_ended() {
     let cluster = cluster(1, &FLAGS).await;
     let node = cluster[0].node();
@@ -42,7 +41,6 @@ async fn a_waiting_write_or_read_is_refused_only_if_its_own_login_has_ended() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn logins_and_writes_succeed_at_each_member_while_roles_change_without_a_pause() {
     let cluster = cluster(3, &[FLAGS[0], "--election-timeout=10000"]).await;
     let leader = &cluster[leader_of(&cluster).await];
@@ -76,7 +74,6 @@ async fn logins_and_writes_succeed_at_each_member_while_roles_change_without_a_p
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_follower_that_has_not_applied_auth_enable_finds_the_user() {
     let key = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&key, [7; 32]).unwrap();
@@ -129,7 +126,6 @@ async fn assert_cancelled(stream: &mut Streaming<WatchResponse>, id: i64, reason
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn streams_end_with_their_right_but_not_with_their_token() {
     let cluster = cluster(1, &FLAGS).await;
     let (channel, node) = (cluster[0].connect().await, cluster[0].node());
@@ -175,7 +171,6 @@ async fn streams_end_with_their_right_but_not_with_their_token() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_lock_without_a_lease_is_not_renewed_after_a_refused_unlock_or_for_a_deleted_user() {
     let cluster = cluster(1, &FLAGS).await;
     let (channel, node) = (cluster[0].connect().await, cluster[0].node());

@@ -49,7 +49,6 @@ async fn post(member: &Running, verb: &str, login: &str, body: &Value) -> Result
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn all_entrances_share_one_check_that_outlives_its_caller() {
     let cluster = cluster(1, &FLAGS).await;
     let (member, node) = (&cluster[0], cluster[0].node());
@@ -77,7 +76,6 @@ async fn all_entrances_share_one_check_that_outlives_its_caller() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn abandoned_misses_delay_their_source_but_no_other_and_no_holder() {
     let cluster = cluster(1, &FLAGS).await;
     let (member, node) = (&cluster[0], cluster[0].node());
@@ -104,7 +102,6 @@ async fn abandoned_misses_delay_their_source_but_no_other_and_no_holder() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_changed_password_is_refused_although_it_is_cached_or_being_checked() {
     let cluster = cluster(1, &FLAGS).await;
     let (member, node) = (&cluster[0], cluster[0].node());
@@ -125,7 +122,6 @@ async fn a_changed_password_is_refused_although_it_is_cached_or_being_checked() 
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_voucher_stands_for_one_user_and_ends_with_its_password() {
     let cluster = cluster(1, &FLAGS).await;
     let (member, node) = (&cluster[0], cluster[0].node());
@@ -144,7 +140,6 @@ async fn a_voucher_stands_for_one_user_and_ends_with_its_password() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn the_last_token_of_an_http_hold_only_renews_and_releases_it() {
     let cluster = cluster(1, &FLAGS).await;
     let (member, node) = (&cluster[0], cluster[0].node());
@@ -185,7 +180,6 @@ async fn the_last_token_of_an_http_hold_only_renews_and_releases_it() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn renewals_over_http_keep_their_token_valid_for_other_calls() {
     let cluster = cluster(1, &[&FLAGS[..], &["--auth-token-ttl=4"]].concat()).await;
     let member = &cluster[0];
@@ -201,7 +195,6 @@ async fn renewals_over_http_keep_their_token_valid_for_other_calls() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_free_lock_over_http_and_its_release_take_two_entries_at_any_member() {
     let cluster = cluster(3, &FLAGS).await;
     guard(&cluster[0].connect().await).await;
@@ -225,7 +218,6 @@ async fn a_free_lock_over_http_and_its_release_take_two_entries_at_any_member() 
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_wait_over_http_and_its_hand_over_take_two_entries_and_so_does_a_repeated_request() {
     let cluster = cluster(1, &FLAGS).await;
     let (member, node) = (&cluster[0], cluster[0].node());

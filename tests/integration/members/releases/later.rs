@@ -33,7 +33,6 @@ async fn reason(data: &TempDir) -> String {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn an_entry_of_a_later_release_is_reported_as_the_reason() {
     let data = recorded();
     let options = LogOptions::default();
@@ -49,7 +48,6 @@ async fn an_entry_of_a_later_release_is_reported_as_the_reason() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_stored_pair_of_a_later_release_is_refused() {
     let data = recorded();
     let home = StateDir::on_disk(data.path().join("state"), Sled::DEFAULT_CACHE_BYTES);

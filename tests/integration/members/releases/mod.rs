@@ -142,7 +142,6 @@ async fn writes(member: &Running) {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn members_start_with_the_data_of_each_release() {
     for release in Release::all() {
         for (name, members) in CLUSTERS {
@@ -159,7 +158,6 @@ async fn members_start_with_the_data_of_each_release() {
 }
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_snapshot_of_each_release_is_restored_with_the_same_result() {
     for release in Release::all() {
         let file = directory(release).join("saved.holdsnap");

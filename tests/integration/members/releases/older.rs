@@ -7,7 +7,6 @@ use super::super::scripted::Follower;
 use super::*;
 
 #[tokio::test]
-#[ignore = "real clock"]
 async fn a_rolling_upgrade_from_an_older_release_is_refused_before_the_data_are_converted() {
     let release = Release::named("0.8.0");
     let unpack = |member, data: &Path| {

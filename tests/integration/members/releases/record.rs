@@ -1,7 +1,7 @@
 //! Records the files of a release with its binary.
 //!
 //! ```sh
-//! HOLDFAST_RELEASED=PATH cargo test -p holdfast-server -- --ignored a_release_records_its_files
+//! HOLDFAST_RELEASED=PATH cargo test -p holdfast-server --test members -- --ignored
 //! ```
 //!
 //! It writes `tests/formats/golden/data/VERSION`, which must not exist, because the files of a release never change.

@@ -1,7 +1,7 @@
 //! Tests of whole members in one process, through real listeners, logs and engines.
 //!
-//! They are compiled as the module `process::members` of the crate `holdfast-server`. Each is ignored, because it uses the real clock:
-//! `.ci/run members` runs them.
+//! They use the real clock, so `cargo test` omits them. `.ci/run members` runs them, as does
+//! `cargo test -p holdfast-server --test members`.
 
 mod auth;
 mod backlogs;
@@ -48,6 +48,7 @@ mod watches;
 
 use std::future::Future;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,16 +56,23 @@ use clap::Parser;
 use holdfast_harness::Proxy;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::*;
-use crate::config::ServerArgs;
-use crate::process::listeners::{Protocols, Socket, listen};
+use holdfast_base::vfs::OsVfs;
 use holdfast_base::vfs::Vfs;
 use holdfast_node::{Node, RunningMember, Settings};
+use holdfast_node::{Platform, bootstrap};
 use holdfast_raft::dial::Dial;
+use holdfast_server::config::Config;
+use holdfast_server::config::ServerArgs;
+use holdfast_server::process::listeners::{Listener, Listeners};
+use holdfast_server::process::listeners::{Protocols, Socket, listen};
+use holdfast_server::process::{
+    AcceptedStream, Server, ServerError, metrics_ports, platform, ports, settings, start,
+};
+use holdfast_server::tls::Dialer;
 use holdfast_sled_store::Engines;
 use holdfast_state_machine::ClusterVersion;
 
