@@ -1,5 +1,5 @@
 //! What members, the Rust library and the CLI share about a job that runs once for each id: its options, and the format
-//! of its record. Members write that record, in `lock/once/`.
+//! of its record. Members write that record, in `lock/jobs/record/`.
 
 use std::fmt;
 use std::time::Duration;

@@ -9,9 +9,9 @@ use crate::ElectionServices;
 use crate::leader::ElectionState;
 use crate::observer::Observer;
 use holdfast_base::types::LeaseId;
-use holdfast_lock::call::{self};
-use holdfast_lock::etcd_service::{check_size, enter};
-use holdfast_lock::request::Kind;
+use holdfast_lock::etcd::call::{self};
+use holdfast_lock::etcd::request::Kind;
+use holdfast_lock::etcd::service::{check_size, enter};
 use holdfast_messages::codec::SeparateFrames;
 use holdfast_messages::pb::v3electionpb::election_server::Election;
 use holdfast_messages::pb::v3electionpb::{

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use holdfast_fairness::budget::Charge;
-use holdfast_lock::locks::is_attached;
+use holdfast_lock::inspect::locks::is_attached;
 use holdfast_mvcc::{Range, Record};
 use holdfast_node::Node;
 use holdfast_raft::replica::Failure;

@@ -10,8 +10,9 @@ use crate::ElectionServices;
 use crate::leader::ElectionState;
 use crate::observer::Observer;
 use holdfast_base::types::{LeaseId, Timestamp};
-use holdfast_lock::request::Kind;
-use holdfast_lock::{call, locks};
+use holdfast_lock::etcd::call;
+use holdfast_lock::etcd::request::Kind;
+use holdfast_lock::inspect::locks;
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::elections_server::Elections;
 use holdfast_messages::pb::holdfastpb::observe_response;
@@ -24,9 +25,9 @@ use holdfast_grpc::poll_on_wake::PollOnWake;
 use holdfast_grpc::revocation::StreamRights;
 use holdfast_grpc::status::{self, LockRefusal};
 use holdfast_grpc::stopping::until_leaderless;
-use holdfast_lock::locks::is_attached;
-use holdfast_lock::services::convert::{self, current_header, header, wire_place};
-use holdfast_lock::services::locks::{
+use holdfast_lock::inspect::convert::{self, current_header, header, wire_place};
+use holdfast_lock::inspect::locks::is_attached;
+use holdfast_lock::service::{
     UnaryCall, acquire, authorize_read, caller, check_auth_unchanged, checked_name, checked_parts,
     checked_terms, checked_token, release_and_log,
 };

@@ -21,7 +21,7 @@
 //! | [`read_index`] | linearizable reads |
 //!
 //! The leader's end of these calls is `node/forward_service.rs`. Four other things go to the leader, each from the code that needs it:
-//! the wait of a Lock or Campaign (`lock/peer_service.rs`), a session's stream (`lock/services/session/forward.rs`), the renewal
+//! the wait of a Lock or Campaign (`lock/etcd/peer_service.rs`), a session's stream (`lock/session/stream/forward.rs`), the renewal
 //! of leases (`node/leases/batch.rs`), and a change of the members (`node/membership/mod.rs`).
 
 pub mod proposals;

@@ -16,48 +16,29 @@
 //!
 //! All ways to a lock share these queues:
 //!
-//! | a client calls | served by | and by |
-//! | --- | --- | --- |
-//! | etcd's Lock and Unlock | [`etcd_service`] | [`call`] |
-//! | Acquire, Release and the listings of `holdfast.v1` | [`services`] | [`locks`], [`call`] |
-//! | the stream Session, for all locks of a process | [`services::session`] | [`session`], on the leader |
-//! | `/v1/locks`, over plain HTTP | [`http`] | [`polled`] |
-//!
-//! | module | |
+//! | module | serves |
 //! | --- | --- |
-//! | [`request`] | the kinds of call |
-//! | [`leader`], [`peer_service`] | the wait on the leader, and how a follower asks for it |
-//! | [`shared_claims`] | which calls of this member depend on the same key |
-//! | [`once`] | the record of a job that runs once, for sessions and HTTP |
-//! | [`endings`] | the losses that holders report |
-//! | [`returning`] | which calls are exempt from their user's share |
-//! | [`server_leases`] | the leases of calls that bring none |
-//! | [`rules`] | the operator's setting for Unlock |
+//! | [`etcd`] | etcd's Lock and Unlock, and our own Acquire. Campaign in `election/` uses the same steps. |
+//! | [`session`] | the stream Session, for all locks of a process |
+//! | [`http`] | `/v1/locks`, over plain HTTP |
+//! | [`jobs`] | the records of jobs that run once, for sessions and HTTP |
+//! | [`inspect`] | listings, watches and the history |
+//! | [`service`] | the Locks service of `holdfast.v1`, which passes its calls to the modules above |
 
-pub mod call;
-mod endings;
-pub mod etcd_service;
+pub mod etcd;
 pub mod http;
-pub mod leader;
-pub mod locks;
-pub mod once;
-pub mod peer_service;
-pub mod polled;
-pub mod request;
-pub mod returning;
-pub mod rules;
-pub mod server_leases;
-pub mod services;
+pub mod inspect;
+pub mod jobs;
+pub mod service;
 pub mod session;
-mod shared_claims;
-pub mod watch;
+mod status;
 
 use std::sync::Arc;
 
+use etcd::rules::UnlockRule;
+use etcd::server_leases::ServerLeases;
+use etcd::shared_claims::SharedClaims;
 use holdfast_node::Node;
-use rules::UnlockRule;
-use server_leases::ServerLeases;
-use shared_claims::SharedClaims;
 
 /// The shared state of the services for locks and elections. Clones share everything.
 #[derive(Clone)]

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::executor::block_on;
 use holdfast_base::types::{KeyRange, LeaseId, MemberId, Timestamp};
 use holdfast_base::vfs::{MemVfs, Vfs};
-use holdfast_lock::leader::{QueuedKey as Place, WaitResult};
+use holdfast_lock::etcd::leader::{QueuedKey as Place, WaitResult};
 use holdfast_messages::pb::peer::Frame;
 use holdfast_mvcc::{Compare, CompareResult, CompareTarget, DeleteRange, Put, Range, Txn, TxnOp};
 use holdfast_raft::log_store::{LogOptions, LogStore, WriterMode};

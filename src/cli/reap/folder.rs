@@ -199,7 +199,7 @@ impl Folder {
         let parse = |name: String| {
             let (lease, delay_ms) = name.split_once('.')?;
             let lease = match lease.len() {
-                DIGITS => holdfast_lock::polled::ids(u128::from_str_radix(lease, 16).ok()?).0,
+                DIGITS => holdfast_lock::http::polled::ids(u128::from_str_radix(lease, 16).ok()?).0,
                 _ => LeaseId(i64::from_str_radix(lease, 16).ok()?),
             };
             let delay = Duration::from_millis(delay_ms.parse().ok()?);

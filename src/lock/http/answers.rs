@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use super::handle::Handle;
 use super::problem::Problem;
-use crate::locks::NotGranted;
-use crate::once::Verdict;
-use crate::polled::{Grant, Run};
-use crate::services::convert::wire_place;
+use crate::http::polled::{Grant, Run};
+use crate::inspect::convert::wire_place;
+use crate::inspect::locks::NotGranted;
+use crate::jobs::record::Verdict;
 use holdfast_common::once::Record;
 use holdfast_node::Node;
 use holdfast_state_machine::ReleaseRequest;

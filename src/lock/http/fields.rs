@@ -11,8 +11,8 @@ use serde_json::{Map, Value};
 
 use super::handle::Handle;
 use super::problem::Problem;
-use crate::polled::{Run, Wish};
-use crate::services::locks::MAX_TEXT_BYTES;
+use crate::http::polled::{Run, Wish};
+use crate::service::MAX_TEXT_BYTES;
 use holdfast_base::types::text::shortened;
 use holdfast_common::once::{DEFAULT_ATTEMPTS, LOCK_VALUE, Plan};
 use holdfast_state_machine::{GiveUpCause, Want};

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::polled::{self, Run, Wish};
+use crate::http::polled::{self, Run, Wish};
 use holdfast_base::types::LeaseId;
 use holdfast_common::once::{Plan, SEPARATOR};
 

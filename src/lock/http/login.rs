@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use tonic::metadata::MetadataMap;
 
 use super::problem::Problem;
-use crate::polled::Login;
+use crate::http::polled::Login;
 use holdfast_base::types::LeaseId;
 use holdfast_grpc::{basic, callers};
 use holdfast_node::{Caller, Credentials, Node};

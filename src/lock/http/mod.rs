@@ -9,7 +9,9 @@ mod fields;
 mod handle;
 mod login;
 mod meters;
+pub mod polled;
 mod problem;
+mod returning;
 
 use std::sync::Arc;
 
@@ -27,10 +29,9 @@ use self::fields::{Ending, Fields, Renewing};
 use self::handle::Handle;
 use self::login::Identity;
 use self::meters::Meters;
+use self::polled::{Acquired, Hold, Login, Pacing, Polled};
 pub use self::problem::Problem;
-use crate::once::Recorded;
-use crate::polled::{self, Acquired, Hold, Login, Pacing, Polled};
-use crate::returning;
+use crate::jobs::record::Recorded;
 use holdfast_base::metrics::Page;
 use holdfast_base::types::LeaseId;
 use holdfast_fairness::budget::CallKind;

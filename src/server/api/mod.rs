@@ -24,7 +24,7 @@ use tonic_health::pb::health_server::HealthServer;
 
 use holdfast_election::ElectionServices;
 use holdfast_lock::QueueServices;
-use holdfast_lock::rules::UnlockRule;
+use holdfast_lock::etcd::rules::UnlockRule;
 use holdfast_messages::pb::etcdserverpb::auth_server::AuthServer;
 use holdfast_messages::pb::etcdserverpb::cluster_server::ClusterServer;
 use holdfast_messages::pb::etcdserverpb::kv_server::KvServer;
@@ -59,7 +59,7 @@ use holdfast_grpc::dispatch::{Dispatch, Services};
 use holdfast_grpc::gate::{Gate, GateFuture, GateState};
 use holdfast_grpc::reflection::Reflection;
 use holdfast_grpc::request_memory::RequestLimits;
-use holdfast_lock::services::session::MovableStreams;
+use holdfast_lock::session::stream::MovableStreams;
 
 /// How much a message may exceed the largest request. A request that is slightly too large is then rejected
 /// here with etcd's error text, and not by the transport.
@@ -267,22 +267,22 @@ client_services! {
     watch: WatchServer<holdfast_etcd_api::watch::WatchService> = watch_service;
     lock: LockServer<QueueServices> = |api| api.queues.clone();
     election: ElectionServer<ElectionServices> = |api| api.elections.clone();
-    locks: LocksServer<holdfast_lock::services::locks::LocksService> =
-        |api| holdfast_lock::services::locks::LocksService::new(api.queues.clone(), api.movable.clone());
+    locks: LocksServer<holdfast_lock::service::LocksService> =
+        |api| holdfast_lock::service::LocksService::new(api.queues.clone(), api.movable.clone());
     elections: ElectionsServer<ElectionServices> = |api| api.elections.clone();
-    journal: JournalServer<holdfast_lock::services::journal::JournalService> =
-        |api| holdfast_lock::services::journal::JournalService { node: api.node.clone(), searching: Default::default() };
-    inspector: InspectorServer<holdfast_lock::services::inspector::InspectorService> =
-        |api| holdfast_lock::services::inspector::InspectorService::new(api.node.clone());
+    journal: JournalServer<holdfast_lock::inspect::journal::JournalService> =
+        |api| holdfast_lock::inspect::journal::JournalService { node: api.node.clone(), searching: Default::default() };
+    inspector: InspectorServer<holdfast_lock::inspect::service::InspectorService> =
+        |api| holdfast_lock::inspect::service::InspectorService::new(api.node.clone());
     monitor: MonitorServer<holdfast::monitor::MonitorService> =
         |api| holdfast::monitor::MonitorService::new(api.node.clone());
     accounts: AccountsServer<holdfast::accounts::AccountsService> =
         |api| holdfast::accounts::AccountsService { node: api.node.clone() };
     usage: UsageServer<holdfast::usage::UsageService> =
         |api| holdfast::usage::UsageService::new(api.node.clone());
-    jobs: JobsServer<holdfast_lock::services::jobs::JobsService> = |api| holdfast_lock::services::jobs::JobsService::new(api.node.clone());
-    losses: LossesServer<holdfast_lock::services::losses::LossesService> =
-        |api| holdfast_lock::services::losses::LossesService { node: api.node.clone() };
+    jobs: JobsServer<holdfast_lock::jobs::service::JobsService> = |api| holdfast_lock::jobs::service::JobsService::new(api.node.clone());
+    losses: LossesServer<holdfast_lock::session::losses::LossesService> =
+        |api| holdfast_lock::session::losses::LossesService { node: api.node.clone() };
     upgrade: UpgradeServer<holdfast::upgrade::UpgradeService> =
         |api| holdfast::upgrade::UpgradeService { node: api.node.clone() };
     lease: LeaseServer<holdfast_etcd_api::lease::LeaseService> = |api| holdfast_etcd_api::lease::LeaseService { node: api.node.clone() };

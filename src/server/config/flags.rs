@@ -17,7 +17,7 @@ use crate::api::http::cors::Origins;
 use crate::api::metrics::jobs::WatchedJobs;
 use crate::telemetry::LogFormat;
 use crate::tls::Version;
-use holdfast_lock::rules::UnlockRule;
+use holdfast_lock::etcd::rules::UnlockRule;
 use holdfast_state_machine::PasswordHash;
 use tracing::level_filters::LevelFilter;
 

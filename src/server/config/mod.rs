@@ -52,7 +52,7 @@ use crate::api::metrics::jobs::WatchedJobs;
 use crate::telemetry::LogSettings;
 use holdfast_backup::new_cluster::Pause;
 use holdfast_base::types::{ClusterId, MemberId};
-use holdfast_lock::rules::UnlockRule;
+use holdfast_lock::etcd::rules::UnlockRule;
 use holdfast_node::{AuthSettings, AutoCompaction, ChangeRules, JwtOptions};
 use holdfast_state_machine::PasswordHash;
 

@@ -9,8 +9,8 @@ use super::*;
 use crate::telemetry::{LogFormat, LogOutput, Rotation};
 use crate::tls::AllowedNames;
 use holdfast_base::fuzz::{mutations, pick};
-use holdfast_lock::rules::UnlockRule;
-use holdfast_lock::services::locks::MAX_TTL_SECONDS;
+use holdfast_lock::etcd::rules::UnlockRule;
+use holdfast_lock::service::MAX_TTL_SECONDS;
 use tracing::level_filters::LevelFilter;
 
 mod access;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::flag::Spec;
 use super::{ConfigError, ListenUrl, go_duration, urls};
 use crate::api::metrics::jobs::WatchedJobs;
-use holdfast_lock::services::locks::MAX_TTL_SECONDS;
+use holdfast_lock::service::MAX_TTL_SECONDS;
 use holdfast_state_machine::PasswordHash;
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;

@@ -22,7 +22,7 @@ use super::{ServerError, founded};
 use crate::api::Api;
 use crate::config::Config;
 use holdfast_base::sync::until_true;
-use holdfast_lock::services::session::moves;
+use holdfast_lock::session::stream::moves;
 use holdfast_node::{Faults, Node, Platform, RunningMember, Settings, StartError, bootstrap};
 use holdfast_raft::dial::Stream;
 use holdfast_raft::replica::Failure;

@@ -20,7 +20,7 @@ use crate::config::ServerArgs;
 use holdfast_base::sync::until_true;
 use holdfast_base::types::LeaseId;
 use holdfast_base::vfs::MemVfs;
-use holdfast_lock::locks;
+use holdfast_lock::inspect::locks;
 use holdfast_node::{Caller, Node, Platform};
 use holdfast_sled_store::MemoryEngines;
 use holdfast_state_machine::{Force, Release, ReleaseFrom};

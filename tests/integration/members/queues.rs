@@ -7,7 +7,7 @@ use tonic::{Code, Response};
 use super::http::ask_at;
 use super::*;
 use holdfast_base::types::LeaseId;
-use holdfast_lock::leader::{self, WaitResult};
+use holdfast_lock::etcd::leader::{self, WaitResult};
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};

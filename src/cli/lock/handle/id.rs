@@ -25,7 +25,7 @@ use crate::cli::notice;
 use holdfast_base::types::LeaseId;
 use holdfast_base::types::text::escaped;
 use holdfast_lock::http::handle_of;
-use holdfast_lock::services::locks::MAX_TEXT_BYTES;
+use holdfast_lock::service::MAX_TEXT_BYTES;
 use holdfast_messages::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, GetResponse, Lock, Place, RightsResponse,
 };

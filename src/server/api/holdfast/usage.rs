@@ -15,7 +15,7 @@ use holdfast_etcd_api::audit::{Audit, Subject};
 use holdfast_grpc::connection::{Connection, call_memory};
 use holdfast_grpc::large::AnswerSize;
 use holdfast_grpc::status::{LockRefusal, bad_revocation, holdfast_status};
-use holdfast_lock::services::locks::{check_auth_unchanged, check_size};
+use holdfast_lock::service::{check_auth_unchanged, check_size};
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::usage_server::Usage;
 use holdfast_node::{Caller, Holdings, LeaseUse, Node, report};

@@ -15,7 +15,7 @@ use holdfast_grpc::call_metrics::timeout;
 use holdfast_grpc::connection::call_memory;
 use holdfast_grpc::large;
 use holdfast_grpc::status;
-use holdfast_lock::etcd_service::OWNER;
+use holdfast_lock::etcd::service::OWNER;
 
 use super::MAX_INLINE_BYTES;
 use super::documents::Documents;

@@ -20,13 +20,13 @@ use futures::future::OptionFuture;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::QueueServices;
 use super::leader::{self, QueuedKey, WaitResult};
 use super::request::{IfTaken, Request};
 use super::rules::UnlockRule;
 use super::server_leases::{SERVER_LEASE_TTL_SECONDS, ServerLeases, keep_alive};
-use super::session::loss::loss_from_release;
 use super::shared_claims::{ClaimRef, GrantedClaim, SharedClaims, StoredClaim};
+use crate::QueueServices;
+use crate::session::leader::loss::loss_from_release;
 use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
 use holdfast_base::types::{KeyRange, LeaseId};

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use tonic::Status;
 
-use crate::services::convert::{count, wire_cause, wire_place};
-use crate::services::locks::{check_size, checked_name, checked_text, checked_ttl};
-use crate::session::messages::{Begin, FromClient, Order, OrderKind, ToClient};
+use crate::inspect::convert::{count, wire_cause, wire_place};
+use crate::service::{check_size, checked_name, checked_text, checked_ttl};
+use crate::session::leader::messages::{Begin, FromClient, Order, OrderKind, ToClient};
 use holdfast_base::types::LeaseId;
 use holdfast_grpc::status::{self, LockRefusal};
 use holdfast_messages::pb::holdfastpb as pb;

@@ -14,10 +14,10 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::QueueServices;
-use crate::locks::{self, NotGranted, ReleaseResult, is_attached};
-use crate::request::{self, IfTaken, Kind, Terms};
-use crate::server_leases::SERVER_LEASE_TTL_SECONDS;
-use crate::watch::{LockWatch, Scope};
+use crate::etcd::request::{self, IfTaken, Kind, Terms};
+use crate::etcd::server_leases::SERVER_LEASE_TTL_SECONDS;
+use crate::inspect::locks::{self, NotGranted, ReleaseResult, is_attached};
+use crate::inspect::watch::{LockWatch, Scope};
 use holdfast_base::sync::until_true;
 use holdfast_base::types::text::escaped;
 use holdfast_base::types::{KeyRange, LeaseId};
@@ -38,9 +38,11 @@ use holdfast_grpc::status::{self, LockRefusal};
 use holdfast_grpc::stopping::until_leaderless;
 use holdfast_grpc::{callers, deadline};
 
-use super::convert::{self, current_header, header, wire_list, wire_lock, wire_place, wire_update};
-use super::session::{self, MovableStreams, Uplink};
-use crate::services::status::{from_enter_failure, from_watch_failure};
+use crate::inspect::convert::{
+    self, current_header, header, wire_list, wire_lock, wire_place, wire_update,
+};
+use crate::session::stream::{self, MovableStreams, Uplink};
+use crate::status::{from_enter_failure, from_watch_failure};
 
 /// The maximum length of a label and of other texts that a client stores.
 pub const MAX_TEXT_BYTES: usize = 256;
@@ -220,7 +222,7 @@ impl Locks for LocksService {
     ) -> Result<Response<Self::SessionStream>, Status> {
         let (node, uplink, movable) =
             (self.queues.node.clone(), self.uplink.clone(), self.movable.clone());
-        session::start(node, uplink, movable, request, self.stream()?).await.map(Response::new)
+        stream::start(node, uplink, movable, request, self.stream()?).await.map(Response::new)
     }
 
     async fn acquire(

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
-use super::locks::checked_parts;
-use crate::endings;
+use crate::service::checked_parts;
+use crate::session::endings;
 use holdfast_base::types::LeaseId;
 use holdfast_grpc::callers;
 use holdfast_grpc::connection::Connection;

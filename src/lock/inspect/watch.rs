@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::locks::{LockState, MAX_QUEUES_SCANNED, MAX_WAITERS_SHOWN};
+use crate::inspect::locks::{LockState, MAX_QUEUES_SCANNED, MAX_WAITERS_SHOWN};
 use holdfast_base::types::{KeyRange, Timestamp};
 use holdfast_fairness::budget::Charge;
 use holdfast_node::{LockQuery, Node};

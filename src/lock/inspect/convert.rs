@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::locks::{LockList, LockState};
-use crate::session::loss::Cause;
-use crate::watch::{HolderChanges, Update};
+use crate::inspect::locks::{LockList, LockState};
+use crate::inspect::watch::{HolderChanges, Update};
+use crate::session::leader::loss::Cause;
 use holdfast_base::types::Timestamp;
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_node::Caller;

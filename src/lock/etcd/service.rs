@@ -7,9 +7,9 @@ use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::QueueServices;
-use crate::call::{self, EnterFailure, Granted};
-use crate::request::{self, EtcdCall, Kind};
-use crate::services::locks::checked_text;
+use crate::etcd::call::{self, EnterFailure, Granted};
+use crate::etcd::request::{self, EtcdCall, Kind};
+use crate::service::checked_text;
 use holdfast_base::types::LeaseId;
 use holdfast_messages::pb::v3lockpb::lock_server::Lock;
 use holdfast_messages::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};

@@ -10,8 +10,8 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::attempts::AttemptCall;
-use super::convert::{MAX_LISTED_BYTES, count, current_header};
-use super::locks::{check_auth_unchanged, checked_parts};
+use crate::inspect::convert::{MAX_LISTED_BYTES, count, current_header};
+use crate::service::{check_auth_unchanged, checked_parts};
 use holdfast_base::types::KeyRange;
 use holdfast_grpc::callers;
 use holdfast_grpc::status::holdfast_status;

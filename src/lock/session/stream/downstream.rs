@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::Incoming;
 use super::ledger::Ledger;
-use crate::session::Messages;
+use crate::session::leader::Messages;
 use holdfast_base::sync::locked;
 use holdfast_fairness::budget::{Charge, Holding};
 use holdfast_messages::pb::holdfastpb::session_request::Request;

@@ -10,7 +10,7 @@ use futures::future::{OptionFuture, join_all, try_join_all};
 use tokio::time::Instant;
 
 use super::{Grant, Hold, is_polled_epoch};
-use crate::once::Turn;
+use crate::jobs::record::Turn;
 use holdfast_base::mutant;
 use holdfast_node::{Cadence, Node};
 use holdfast_raft::replica::Failure;

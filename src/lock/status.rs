@@ -2,8 +2,8 @@
 
 use tonic::{Code, Status};
 
-use crate::call::EnterFailure;
-use crate::watch::WatchFailure;
+use crate::etcd::call::EnterFailure;
+use crate::inspect::watch::WatchFailure;
 use holdfast_grpc::status::{LockRefusal, holdfast_status};
 use holdfast_messages::pb::holdfastpb::Reason;
 use holdfast_messages::reason::own_status;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
-use super::inspector::{cluster_ms, wire_past_place};
-use super::locks::{authorize_read, check_auth_unchanged, checked_name, checked_parts};
+use super::service::{cluster_ms, wire_past_place};
+use crate::service::{authorize_read, check_auth_unchanged, checked_name, checked_parts};
 use holdfast_grpc::callers;
 use holdfast_grpc::status::holdfast_status;
 use holdfast_messages::pb::holdfastpb as pb;

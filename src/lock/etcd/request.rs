@@ -83,7 +83,7 @@ impl Kind {
     }
 
     /// Sets what the call does if the lock is not free, and returns the previous choice. etcd's calls always wait.
-    pub(super) fn replace_if_taken(&mut self, if_taken: IfTaken) -> IfTaken {
+    pub(crate) fn replace_if_taken(&mut self, if_taken: IfTaken) -> IfTaken {
         match self {
             Kind::EtcdLock(_) | Kind::EtcdCampaign { .. } => IfTaken::Wait,
             Kind::Acquire { terms, .. } | Kind::Campaign { terms, .. } => {

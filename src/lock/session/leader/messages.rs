@@ -1,7 +1,7 @@
 //! What the client of a session and the leader say to each other, after the checks of the API.
 
 use super::loss::Loss;
-use crate::locks::NotGranted;
+use crate::inspect::locks::NotGranted;
 use holdfast_base::types::LeaseId;
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{Enter, HeldPlace, Relax};

@@ -27,9 +27,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 pub use self::once::Run;
 use self::opening::Opened;
 pub use self::renewal::{Pacing, Renewed, renew};
-use super::locks::NotGranted;
-use super::once::Verdict;
-use super::session::loss::loss_from_release;
+use crate::inspect::locks::NotGranted;
+use crate::jobs::record::Verdict;
+use crate::session::leader::loss::loss_from_release;
 use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
 use holdfast_base::types::LeaseId;
@@ -53,7 +53,7 @@ const FIRST_EPOCH: u64 = 1 << 63;
 const FRESH_PART_OF_TTL: u32 = 20;
 
 /// Whether a session with this epoch has no stream. Streams count their epochs from 1.
-pub(super) fn is_polled_epoch(epoch: u64) -> bool {
+pub(crate) fn is_polled_epoch(epoch: u64) -> bool {
     epoch >= FIRST_EPOCH
 }
 
@@ -517,7 +517,7 @@ impl Hold {
         let Some(name) = key.as_deref().and_then(queue_name).filter(|_| has_lasted) else { return };
         let hold = GivenUpHold { name: name.to_vec().into(), token: self.token, cause };
         let Polled { node, caller, .. } = self.session;
-        if let Err(failure) = crate::endings::report(&node, caller, vec![hold]).await {
+        if let Err(failure) = crate::session::endings::report(&node, caller, vec![hold]).await {
             tracing::debug!(%failure, "a reported loss stays recorded as a release");
         }
     }

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::QueueServices;
-use super::call::{self, EnterFailure, GrantUndo, Granted};
-use super::request::{IfTaken, Request};
+use crate::QueueServices;
+use crate::etcd::call::{self, EnterFailure, GrantUndo, Granted};
+use crate::etcd::request::{IfTaken, Request};
 use holdfast_base::types::{LeaseId, Timestamp};
 use holdfast_mvcc::Record;
 use holdfast_node::{Caller, LockQuery, Node, QueueFront, QueuePosition};

@@ -1,11 +1,11 @@
-//! The steps of [`crate::once`] for a caller that polls, whose start is recorded with its grant.
+//! The steps of [`crate::jobs::record`] for a caller that polls, whose start is recorded with its grant.
 //!
 //! Invariant: once a start may be in the log, only the caller or the end of the lease removes its place.
 
 use std::time::Duration;
 
 use super::{Acquired, Grant, Hold, Polled};
-use crate::once::{Recorded, Turn, Verdict};
+use crate::jobs::record::{Recorded, Turn, Verdict};
 use holdfast_common::once::Plan;
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::SessionAction;

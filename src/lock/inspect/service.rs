@@ -8,8 +8,8 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::convert::{self, count, current_header, whole_ms, wire_lock, wire_place};
-use super::locks::{authorize_read, check_auth_unchanged, checked_name, checked_parts};
-use crate::locks::LockState;
+use crate::inspect::locks::LockState;
+use crate::service::{authorize_read, check_auth_unchanged, checked_name, checked_parts};
 use holdfast_base::types::{KeyRange, Timestamp};
 use holdfast_grpc::callers;
 use holdfast_grpc::status::{LockRefusal, holdfast_status};

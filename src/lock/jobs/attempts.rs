@@ -1,12 +1,12 @@
-//! Begin, Renew and Finish of the Jobs service: the steps of [`crate::once`] for a caller with a session.
+//! Begin, Renew and Finish of the Jobs service: the steps of [`crate::jobs::record`] for a caller with a session.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use tonic::{Request, Status};
 
-use super::locks::{check_auth_unchanged, checked_parts};
-use crate::once::{Recorded, Start, Turn, Verdict};
+use crate::jobs::record::{Recorded, Start, Turn, Verdict};
+use crate::service::{check_auth_unchanged, checked_parts};
 use holdfast_base::types::LeaseId;
 use holdfast_common::once::{Plan, Record, SEPARATOR};
 use holdfast_grpc::callers;

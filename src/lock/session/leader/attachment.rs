@@ -2,7 +2,7 @@
 
 use super::Client;
 use super::messages::Begin;
-use crate::polled;
+use crate::http::polled;
 use holdfast_base::mutant;
 use holdfast_base::types::LeaseId;
 use holdfast_node::{Applied, Caller, Node, SessionLogin};

@@ -31,8 +31,8 @@ pub use movable::MovableStreams;
 
 use self::downstream::Downstream;
 
-use crate::session::messages::{Begin, FromClient, ToClient};
-use crate::session::{self, Client, Messages};
+use crate::session::leader::messages::{Begin, FromClient, ToClient};
+use crate::session::leader::{self, Client, Messages};
 use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
 use holdfast_base::types::LeaseId;
@@ -316,7 +316,7 @@ async fn serve(
         .filter_map(std::future::ready);
     let (credentials, address) = (leg.client.credentials(), &leg.client.address);
     let client = Client { credentials, address, memory: &memory, term: leg.term };
-    let served = session::serve(node, client, begin, from_client, to_client).await;
+    let served = leader::serve(node, client, begin, from_client, to_client).await;
     served.map_err(status::session_status)?;
     refusal.map_or(Ok(()), Err)
 }

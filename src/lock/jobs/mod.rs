@@ -1,0 +1,8 @@
+//! Jobs that run once.
+//!
+//! [`record`] keeps the record of a job for the holder of its lock, over HTTP too. A caller with a session reaches it through
+//! [`attempts`], which is a part of the Jobs [`service`].
+
+mod attempts;
+pub mod record;
+pub mod service;
