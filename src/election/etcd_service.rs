@@ -6,11 +6,9 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use crate::ElectionServices;
-use crate::leader::ElectionState;
+use crate::leader::{self, ElectionState};
 use crate::observer::Observer;
 use holdfast_base::types::LeaseId;
-use holdfast_lock::etcd::call::{self};
-use holdfast_lock::etcd::request::Kind;
 use holdfast_lock::etcd::service::{check_size, enter};
 use holdfast_messages::codec::SeparateFrames;
 use holdfast_messages::pb::v3electionpb::election_server::Election;
@@ -59,9 +57,7 @@ impl Election for ElectionServices {
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
         let name = request.get_ref().name.clone();
-        let read = |CampaignRequest { name, lease, value }, call| {
-            (name, lease, Kind::EtcdCampaign { call, value })
-        };
+        let read = |CampaignRequest { name, lease, value }| (name, lease, Some(value));
         Ok(enter(&self.queues, request, read, Refusal::NotElected).await?.map(|granted| {
             let (key, rev, lease) = (granted.key, granted.create_revision, granted.lease.0);
             let header = Some(header::at(&self.queues.node, granted.joined_revision));
@@ -83,7 +79,7 @@ impl Election for ElectionServices {
             value: request.value,
             lease: LeaseId(leader.lease),
         };
-        let proclaimed = call::proclaim(&self.queues.node, caller, proclaim).await;
+        let proclaimed = leader::proclaim(&self.queues.node, caller, proclaim).await;
         let (is_leader, revision) = proclaimed.map_err(as_unknown)?;
         if !is_leader {
             return Err(Refusal::NotElected.into());

@@ -1,4 +1,4 @@
-//! Reads the leader of an election and tracks its changes.
+//! The leader of an election: reads it, tracks its changes, and changes its value.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,9 +9,11 @@ use bytes::Bytes;
 use holdfast_fairness::budget::Charge;
 use holdfast_lock::inspect::locks::is_attached;
 use holdfast_mvcc::{Range, Record};
-use holdfast_node::Node;
+use holdfast_node::{Caller, Node};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{Candidacy, names_request, queue_name, queue_range};
+use holdfast_state_machine::{
+    Candidacy, Command, Proclaim, Reply, names_request, queue_name, queue_range,
+};
 use holdfast_watch::{Delivery, WatchSpec, WatchStream};
 
 /// The state of an election at a revision.
@@ -52,6 +54,19 @@ impl ElectionState {
     pub fn size_bytes(&self) -> usize {
         let record_bytes = self.leader.as_ref().map_or(0, |it| it.key().len() + it.value().len());
         size_of::<ElectionState>() + self.owner.len() + record_bytes
+    }
+}
+
+/// Changes the value of a leader's key. Returns whether the key is the leader, and the revision.
+pub async fn proclaim(
+    node: &Node,
+    caller: Caller,
+    proclaim: Proclaim,
+) -> Result<(bool, i64), Failure> {
+    let applied = node.logins.propose_for(caller, Command::Proclaim(proclaim)).await?;
+    match applied.reply {
+        Reply::Proclaimed(is_leader) => Ok((is_leader, applied.revision)),
+        other => unreachable!("a proclamation was answered with {other:?}"),
     }
 }
 

@@ -7,11 +7,10 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use crate::ElectionServices;
-use crate::leader::ElectionState;
+use crate::leader::{self, ElectionState};
 use crate::observer::Observer;
 use holdfast_base::types::{LeaseId, Timestamp};
-use holdfast_lock::etcd::call;
-use holdfast_lock::etcd::request::Kind;
+use holdfast_lock::etcd::acquire::Terms;
 use holdfast_lock::inspect::locks;
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::elections_server::Elections;
@@ -29,7 +28,7 @@ use holdfast_lock::inspect::convert::{self, current_header, header, wire_place};
 use holdfast_lock::inspect::locks::is_attached;
 use holdfast_lock::service::{
     UnaryCall, acquire, authorize_read, caller, check_auth_unchanged, checked_name, checked_parts,
-    checked_terms, checked_token, release_and_log,
+    checked_token, release_and_log,
 };
 
 #[tonic::async_trait]
@@ -41,9 +40,8 @@ impl Elections for ElectionServices {
         let read = |request: pb::CampaignRequest| {
             let pb::CampaignRequest { name, value, lease, owner, ttl_seconds, wait_ms, keep_place } =
                 request;
-            let kind =
-                Kind::Campaign { terms: checked_terms(owner, ttl_seconds)?, value, keep_place };
-            Ok(UnaryCall { kind, name, lease, wait_ms })
+            let terms = Terms { ttl_seconds, hold: String::new(), keep_place };
+            UnaryCall { name, lease, value: Some(value), owner, wait_ms, terms }
         };
         Ok(acquire(&self.queues, request, read).await?.map(|acquired| pb::CampaignResponse {
             header: acquired.header,
@@ -75,7 +73,7 @@ impl Elections for ElectionServices {
             value: request.value,
             lease: LeaseId::NONE,
         };
-        let proclaimed = call::proclaim(node, caller, proclaim).await;
+        let proclaimed = leader::proclaim(node, caller, proclaim).await;
         let (is_leader, revision) = proclaimed.map_err(status::holdfast_status)?;
         if !is_leader {
             return Err(LockRefusal::StaleToken.into());

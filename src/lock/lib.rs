@@ -18,17 +18,18 @@
 //!
 //! | module | serves |
 //! | --- | --- |
-//! | [`etcd`] | etcd's Lock and Unlock, and our own Acquire. Campaign in `election/` uses the same steps. |
+//! | [`etcd`] | etcd's Lock and Unlock, and our own Acquire. **Start here.** Campaign in `election/` uses the same steps. |
 //! | [`session`] | the stream Session, for all locks of a process |
 //! | [`http`] | `/v1/locks`, over plain HTTP |
 //! | [`jobs`] | the records of jobs that run once, for sessions and HTTP |
 //! | [`inspect`] | listings, watches and the history |
-//! | [`service`] | the Locks service of `holdfast.v1`, which passes its calls to the modules above |
+//! | [`service`] | the Locks service of `holdfast.v1`, which passes its calls to the modules above, and to [`release`] |
 
 pub mod etcd;
 pub mod http;
 pub mod inspect;
 pub mod jobs;
+pub mod release;
 pub mod service;
 pub mod session;
 mod status;

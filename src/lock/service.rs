@@ -14,10 +14,12 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::QueueServices;
-use crate::etcd::request::{self, IfTaken, Kind, Terms};
+use crate::etcd::acquire::{self, Terms};
+use crate::etcd::call;
 use crate::etcd::server_leases::SERVER_LEASE_TTL_SECONDS;
-use crate::inspect::locks::{self, NotGranted, ReleaseResult, is_attached};
+use crate::inspect::locks::{self, NotGranted, is_attached};
 use crate::inspect::watch::{LockWatch, Scope};
+use crate::release::{self, ReleaseResult};
 use holdfast_base::sync::until_true;
 use holdfast_base::types::text::escaped;
 use holdfast_base::types::{KeyRange, LeaseId};
@@ -153,41 +155,39 @@ pub(crate) fn checked_ttl(ttl_seconds: i64) -> Result<i64, Status> {
     }
 }
 
-/// Validates what Acquire and Campaign have in common.
-pub fn checked_terms(owner: String, ttl_seconds: i64) -> Result<Terms, Status> {
-    let (owner, ttl_seconds) = (checked_text("owner", owner)?, checked_ttl(ttl_seconds)?);
-    Ok(Terms { owner, ttl_seconds, if_taken: IfTaken::Wait })
-}
-
 /// The fields of an Acquire or Campaign call.
 pub struct UnaryCall {
-    pub kind: Kind,
     pub name: Bytes,
     pub lease: i64,
+    pub value: Option<Bytes>,
+    pub owner: String,
     pub wait_ms: Option<i64>,
+    pub terms: Terms,
 }
 
 /// Serves an Acquire or Campaign call, whose message `read` takes apart.
 pub async fn acquire<T: Message>(
     queues: &QueueServices,
     request: Request<T>,
-    read: impl FnOnce(T) -> Result<UnaryCall, Status>,
+    read: impl FnOnce(T) -> UnaryCall,
 ) -> Result<Response<pb::AcquireResponse>, Status> {
     let node = &queues.node;
     let connection = Connection::from_extensions(request.extensions());
     let client = connection.peer_address();
     let until = deadline::wait_until(request.metadata(), request.extensions());
     let (metadata, request) = checked_parts(node, request)?;
-    let UnaryCall { kind, name, lease, wait_ms } = read(request)?;
+    let UnaryCall { name, lease, value, owner, wait_ms, terms } = read(request);
+    let (owner, ttl_seconds) = (checked_text("owner", owner)?, checked_ttl(terms.ttl_seconds)?);
+    let terms = Terms { ttl_seconds, hold: checked_text("hold", terms.hold)?, ..terms };
     let name = checked_name(name)?;
     // A call that does not wait may be answered without a proposal, so the permission is checked here.
     let caller = authorize_read(node, &metadata, &name).await?;
     let memory = connection.memory.clone();
     let enter =
-        request::Request { caller, name, lease: LeaseId(lease), client, until, kind, memory };
+        call::Request { caller, name, lease: LeaseId(lease), value, owner, client, until, memory };
     // A negative wait has no limit.
     let wait = wait_ms.and_then(|ms| ms.try_into().ok()).map(Duration::from_millis);
-    let acquired = locks::acquire(queues, enter, wait).await;
+    let acquired = acquire::acquire(queues, enter, terms, wait).await;
     match acquired.map_err(from_enter_failure)? {
         Ok((granted, undo)) => {
             let mut response = Response::new(pb::AcquireResponse {
@@ -231,9 +231,8 @@ impl Locks for LocksService {
     ) -> Result<Response<pb::AcquireResponse>, Status> {
         let read = |request: pb::AcquireRequest| {
             let pb::AcquireRequest { name, lease, owner, ttl_seconds, wait_ms, hold } = request;
-            let terms = checked_terms(owner, ttl_seconds)?;
-            let kind = Kind::Acquire { terms, hold: checked_text("hold", hold)? };
-            Ok(UnaryCall { kind, name, lease, wait_ms })
+            let terms = Terms { ttl_seconds, hold, keep_place: false };
+            UnaryCall { name, lease, value: None, owner, wait_ms, terms }
         };
         acquire(&self.queues, request, read).await
     }
@@ -371,7 +370,7 @@ impl Locks for LocksService {
         };
         let token = release_request.token;
         let caller = caller(node, &metadata).await?;
-        let result = locks::request_release(node, caller, release_request).await;
+        let result = release::request_release(node, caller, release_request).await;
         let result = result.map_err(status::holdfast_status)?;
         let Some(result) = result else {
             let refusal = if token == 0 { LockRefusal::NotHeld } else { LockRefusal::StaleToken };
@@ -410,7 +409,7 @@ impl Locks for LocksService {
         let release = Release { name: name.clone(), token, forced: Some(force.clone()) };
         let release = ReleaseFrom { release, lease: LeaseId::NONE, client: client.clone() };
         let released =
-            locks::release(node, caller, release).await.map_err(status::holdfast_status)?;
+            release::release(node, caller, release).await.map_err(status::holdfast_status)?;
         if released == ReleaseResult::Gone {
             return Err(LockRefusal::StaleToken.into());
         }
@@ -468,7 +467,8 @@ pub async fn release_and_log(
     let (name, client) = (release.release.name.clone(), release.client.clone());
     // The variable is named `fence` because the log hides fields that are called tokens.
     let fence = release.release.token;
-    let released = locks::release(node, caller, release).await.map_err(status::holdfast_status)?;
+    let released =
+        release::release(node, caller, release).await.map_err(status::holdfast_status)?;
     if released == ReleaseResult::OwnedByOther {
         let (owner, waiters) = after_release(node, &name, fence);
         tracing::warn!(

@@ -16,8 +16,8 @@ pub fn from_enter_failure(failure: EnterFailure) -> Status {
         EnterFailure::Removed(reason) => {
             own_status(Code::FailedPrecondition, Reason::PlaceLost, reason)
         }
-        // Calls that can get this result return it in a normal response.
-        EnterFailure::Busy => LockRefusal::Internal.into(),
+        // The first is returned in a normal response, and the second has no caller.
+        EnterFailure::Busy | EnterFailure::Cancelled => LockRefusal::Internal.into(),
         EnterFailure::DeadlineNear => LockRefusal::DeadlineNear.into(),
         EnterFailure::Failed(failure) => holdfast_status(failure),
     }

@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::call::RETRY_DELAY;
+use super::place::RETRY_DELAY;
 use holdfast_base::types::LeaseId;
 use holdfast_node::Node;
 
@@ -20,7 +20,7 @@ pub struct ServerLeases {
 }
 
 impl ServerLeases {
-    /// How many were created for etcd's calls since the member started.
+    /// How many calls of etcd's services have asked for one since the member started.
     pub fn created(&self) -> u64 {
         self.created.load(Ordering::Relaxed)
     }

@@ -6,16 +6,17 @@ use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status};
 
+use super::call::{self, EnterFailure, Granted};
+use super::rules::UnlockRule;
 use crate::QueueServices;
-use crate::etcd::call::{self, EnterFailure, Granted};
-use crate::etcd::request::{self, EtcdCall, Kind};
 use crate::service::checked_text;
-use holdfast_base::types::LeaseId;
+use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_messages::pb::v3lockpb::lock_server::Lock;
 use holdfast_messages::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use holdfast_mvcc::DeleteRange;
 use holdfast_node::{Caller, Node};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::Right;
+use holdfast_state_machine::{Command, EndingCall, Fenced, KvWrite, Reply, Right, WriteFrom};
 
 use holdfast_etcd_api::{convert, header};
 use holdfast_grpc::connection::Connection;
@@ -34,7 +35,7 @@ static RELEASED: HeaderName = HeaderName::from_static("holdfast-released");
 #[tonic::async_trait]
 impl Lock for QueueServices {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let read = |LockRequest { name, lease }, call| (name, lease, Kind::EtcdLock(call));
+        let read = |LockRequest { name, lease }| (name, lease, None);
         Ok(enter(self, request, read, Refusal::SessionExpired).await?.map(|granted| LockResponse {
             header: Some(header::at(&self.node, granted.revision)),
             key: granted.key,
@@ -53,7 +54,7 @@ impl Lock for QueueServices {
             return Err(as_unknown(Refusal::EmptyKey));
         }
         let caller = callers::caller(&self.node, &metadata).await.map_err(as_unknown)?;
-        let released = call::unlock(self, caller.clone(), key.clone(), client).await;
+        let released = unlock(self, caller.clone(), key.clone(), client).await;
         let released = released.map_err(as_unknown)?;
         if !released && is_name_of_held_lock(&self.node, &caller, &key) {
             return Err(Status::invalid_argument(
@@ -65,6 +66,39 @@ impl Lock for QueueServices {
         let text = if released { "true" } else { "false" };
         response.metadata_mut().as_mut().insert(&RELEASED, HeaderValue::from_static(text));
         Ok(response)
+    }
+}
+
+/// Releases a lock. `client` is the caller's address.
+///
+/// Returns whether a key was deleted. With [`UnlockRule::Strict`], only the key of a place in a queue is
+/// deleted.
+async fn unlock(
+    queues: &QueueServices,
+    caller: Caller,
+    key: Bytes,
+    client: String,
+) -> Result<bool, Failure> {
+    let node = &queues.node;
+    let command = match queues.unlock_rule {
+        UnlockRule::Strict => EndingCall::Unlock { key }.by(client),
+        // A plain delete would leave a lease that the server has created.
+        UnlockRule::Etcd
+            if node.replica.machine().place_info(&key).is_some_and(|it| it.session) =>
+        {
+            EndingCall::Unlock { key }.by(client)
+        }
+        UnlockRule::Etcd => {
+            let range = KeyRange::One(key);
+            let delete = DeleteRange { range, prev_kv: false };
+            let write = Fenced { fences: Vec::new(), write: KvWrite::DeleteRange(delete) };
+            Command::WriteFrom(WriteFrom { client, write })
+        }
+    };
+    match node.logins.propose_for(caller, command).await?.reply {
+        Reply::Left(left) => Ok(left),
+        Reply::DeleteRange(reply) => Ok(reply.deleted > 0),
+        other => unreachable!("an unlock was answered with {other:?}"),
     }
 }
 
@@ -80,27 +114,27 @@ pub fn check_size(node: &Node, request: &impl Message) -> Result<(), Status> {
     convert::check_size(request.encoded_len(), max).map_err(as_unknown)
 }
 
-/// Serves a Lock or Campaign call until its grant. `read` takes the name, the lease and the kind from its message. It fails with
+/// Serves a Lock or Campaign call until its grant. `read` takes the name, the lease and a candidate's value from its message. It fails with
 /// `expired` if its key ends while it waits.
 ///
 /// The metadata of the response describe the grant, in decimal integers.
 pub async fn enter<T: Message>(
     queues: &QueueServices,
     request: Request<T>,
-    read: impl FnOnce(T, EtcdCall) -> (Bytes, i64, Kind),
+    read: impl FnOnce(T) -> (Bytes, i64, Option<Bytes>),
     expired: Refusal,
 ) -> Result<Response<Granted>, Status> {
     check_size(&queues.node, request.get_ref())?;
     let connection = Connection::from_extensions(request.extensions());
     let client = connection.peer_address();
     let until = deadline::wait_until(request.metadata(), request.extensions());
-    let call = etcd_call(request.metadata())?;
+    let owner = owner(request.metadata())?;
     let caller = callers::caller(&queues.node, request.metadata()).await.map_err(as_unknown)?;
-    let (name, lease, kind) = read(request.into_inner(), call);
+    let (name, lease, value) = read(request.into_inner());
     let (lease, memory) = (LeaseId(lease), connection.memory.clone());
-    let enter = request::Request { caller, name, lease, client, until, kind, memory };
+    let enter = call::Request { caller, name, lease, value, owner, client, until, memory };
     let (granted, undo) =
-        call::enter(queues, enter).await.map_err(|it| enter_error(it, expired))?;
+        super::lock(queues, enter).await.map_err(|it| enter_error(it, expired))?;
     let mut metadata = MetadataMap::new();
     let headers = metadata.as_mut();
     headers.insert(&LEASE_ID, granted.lease.0.into());
@@ -116,16 +150,15 @@ fn enter_error(failure: EnterFailure, expired: Refusal) -> Status {
         EnterFailure::LeaseNotFound => status::unknown_lease(),
         // Only calls of Holdfast's own API can ask not to wait, and get reasons.
         EnterFailure::Removed(_) | EnterFailure::Busy => Refusal::NotElected.into(),
-        EnterFailure::DeadlineNear => Failure::TimedOut.into(),
+        EnterFailure::DeadlineNear | EnterFailure::Cancelled => Failure::TimedOut.into(),
         // etcd closes the connection, which clients see as UNAVAILABLE, too. They then use another member.
         EnterFailure::Failed(Failure::Stopping) => Failure::Stopping.into(),
         EnterFailure::Failed(failure) => as_unknown(failure),
     }
 }
 
-/// Reads what Lock and Campaign take from outside their messages.
-fn etcd_call(metadata: &MetadataMap) -> Result<EtcdCall, Status> {
+/// Empty if the caller names none.
+fn owner(metadata: &MetadataMap) -> Result<String, Status> {
     let owner = metadata.as_ref().get(OWNER).map(|it| String::from_utf8_lossy(it.as_bytes()));
-    let owner = checked_text(OWNER, owner.unwrap_or_default().into_owned())?;
-    Ok(EtcdCall { owner })
+    checked_text(OWNER, owner.unwrap_or_default().into_owned())
 }

@@ -21,6 +21,7 @@ use holdfast_base::sync::until_true;
 use holdfast_base::types::LeaseId;
 use holdfast_base::vfs::MemVfs;
 use holdfast_lock::inspect::locks;
+use holdfast_lock::release;
 use holdfast_node::{Caller, Node, Platform};
 use holdfast_sled_store::MemoryEngines;
 use holdfast_state_machine::{Force, Release, ReleaseFrom};
@@ -95,7 +96,7 @@ async fn take(node: &Node, hex: &str) -> Result<(), Failure> {
         let release =
             Release { name: name.clone(), token: holder.record.create_revision(), forced };
         let release = ReleaseFrom { release, lease: LeaseId::NONE, client: String::new() };
-        locks::release(node, Caller::default(), release).await?;
+        release::release(node, Caller::default(), release).await?;
     }
     Ok(())
 }

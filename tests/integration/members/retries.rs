@@ -11,9 +11,8 @@ use super::leases::Woken;
 use super::*;
 use holdfast_base::types::LeaseId;
 use holdfast_lock::QueueServices;
-use holdfast_lock::etcd::call;
-use holdfast_lock::etcd::request::{Kind, Request};
 use holdfast_lock::etcd::rules::UnlockRule;
+use holdfast_lock::etcd::{self, call::Request};
 use holdfast_lock::http::polled;
 use holdfast_messages::pb::etcdserverpb::LeaseGrantRequest;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
@@ -174,10 +173,11 @@ async fn a_grant_that_its_caller_does_not_receive_is_undone() {
         lease: LeaseId(scene.lease),
         client: String::new(),
         until: None,
-        kind: Kind::EtcdLock(Default::default()),
+        value: None,
+        owner: String::new(),
         memory: Default::default(),
     };
-    let mut entering = Box::pin(call::enter(&queues, request));
+    let mut entering = Box::pin(etcd::lock(&queues, request));
     let woken = Woken::on(node);
     let waker = Waker::from(woken.clone());
     assert!(entering.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
