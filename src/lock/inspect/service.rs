@@ -8,6 +8,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::convert::{self, count, current_header, whole_ms, wire_lock, wire_place};
+use super::survey::{self, SurveyPosition, SurveyQuery};
 use crate::inspect::locks::LockState;
 use crate::service::{authorize_read, check_auth_unchanged, checked_name, checked_parts};
 use holdfast_base::types::{KeyRange, Timestamp};
@@ -17,7 +18,7 @@ use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::inspector_server::Inspector;
 use holdfast_messages::pb::holdfastpb::survey_request::Order;
 use holdfast_node::Caller;
-use holdfast_node::{Node, SurveyPosition, SurveyQuery};
+use holdfast_node::Node;
 use holdfast_state_machine::{End, PastPlace, Right};
 
 /// The number of locks in one response of Survey.
@@ -46,7 +47,7 @@ impl InspectorService {
         lock.waiters.truncate(1);
         if lock.waiters.is_empty() && lock.waiting > 0 {
             let place = |(key, ahead)| wire_place(&self.node, &key, ahead, state.now);
-            lock.waiters.extend(self.node.first_waiter(name).map(place));
+            lock.waiters.extend(survey::first_waiter(&self.node, name).map(place));
         }
         for place in lock.holder.iter_mut().chain(&mut lock.holders).chain(&mut lock.waiters) {
             place.key = Bytes::new();
@@ -56,7 +57,7 @@ impl InspectorService {
 
     /// Empty if no holder or waiter of the lock `name` matches.
     fn first_match(&self, name: &[u8], search: &[u8], now: Timestamp) -> pb::Place {
-        let Some((entry, ahead)) = self.node.first_match(name, search) else {
+        let Some((entry, ahead)) = survey::first_match(&self.node, name, search) else {
             return pb::Place::default();
         };
         pb::Place { key: Bytes::new(), ..wire_place(&self.node, &entry, ahead, now) }
@@ -93,7 +94,7 @@ impl Inspector for InspectorService {
             search_after,
         };
         let _turn = self.surveys.acquire().await.expect("it is never closed");
-        let survey = self.node.survey(query, is_visible).await;
+        let survey = survey::survey(&self.node, query, is_visible).await;
         check_auth_unchanged(&self.node, &caller)?;
 
         let searched_until = survey.searched_until.unwrap_or_default();

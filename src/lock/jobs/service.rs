@@ -10,6 +10,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::attempts::AttemptCall;
+use super::listing::{Job, JobRun, JobState, walk_jobs};
 use crate::inspect::convert::{MAX_LISTED_BYTES, count, current_header};
 use crate::service::{check_auth_unchanged, checked_parts};
 use holdfast_base::types::KeyRange;
@@ -17,7 +18,7 @@ use holdfast_grpc::callers;
 use holdfast_grpc::status::holdfast_status;
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::jobs_server::Jobs;
-use holdfast_node::{Job, JobRun, JobState, Node};
+use holdfast_node::Node;
 use holdfast_state_machine::Right;
 
 /// The number of jobs in one response.
@@ -57,7 +58,7 @@ impl Jobs for JobsService {
         };
         let mut page = Page { after: request.after, max_jobs, ..Page::default() };
         let _turn = self.walks.acquire().await.expect("it is never closed");
-        let visited = self.node.walk_jobs(ranges, |job| page.add(job)).await;
+        let visited = walk_jobs(&self.node, ranges, |job| page.add(job)).await;
         let visited_keys = count(visited.map_err(holdfast_status)?);
         let answer =
             self.node.replica.in_background(|| page.finish()).await.map_err(holdfast_status)?;

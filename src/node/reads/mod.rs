@@ -1,16 +1,12 @@
-//! Reads of this member's state.
+//! Reads of this member's state. Keys are read from a [`holdfast_mvcc::View`].
 //!
-//! - [`read_index`]: the barrier that makes a read linearizable;
-//! - [`lock_list`]: pages of locks;
-//! - [`survey`]: totals of locks, and the longest waits;
+//! - [`queries`]: queues, alarms and cluster time;
+//! - [`walk`]: large ranges, in steps;
 //! - [`usage`], [`prefixes`]: what each user has, and the largest prefixes;
-//! - [`jobs`]: the last results of the jobs that run once;
-//! - [`long`]: reads that leave the runtime or pause;
-//! - [`queries`]: reads of queues, alarms and cluster time. Keys are read from a [`holdfast_mvcc::View`].
+//! - [`lock_list`]: pages of locks. They are here because each applied entry reports its changes to the listings in progress.
 
-pub(super) mod jobs;
 pub(super) mod lock_list;
 mod prefixes;
 pub(super) mod queries;
-pub(super) mod survey;
 pub(super) mod usage;
+mod walk;

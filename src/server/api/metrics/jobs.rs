@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 use holdfast_base::metrics::{Kind, Page};
 use holdfast_base::types::KeyRange;
-use holdfast_node::{Job, Node};
+use holdfast_lock::jobs::listing::{self, Job};
+use holdfast_node::Node;
 use holdfast_raft::replica::Failure;
 
 /// The pause between two readings or searches grows with their cost, so that they take well below 1 % of a processor.
@@ -70,7 +71,7 @@ impl Expected {
             return Ok(self);
         }
         let (mut oldest, mut total) = (BinaryHeap::new(), 0);
-        let keys = node.walk_expectations(|name, created, value| {
+        let keys = listing::walk_expectations(node, |name, created, value| {
             total += 1;
             if name.len() <= Expectation::MAX_NAME_BYTES
                 && let Ok(name) = str::from_utf8(name)
@@ -97,12 +98,13 @@ async fn read(
     expected: &Expected,
 ) -> Result<(Page, usize), Failure> {
     let from_flag = flagged.iter().map(|(name, age)| (name, Expectation::new(*age, 0)));
-    let stated = expected.names.iter().filter_map(|name| Some((name, node.expectation(name)?)));
+    let stated =
+        expected.names.iter().filter_map(|name| Some((name, listing::expectation(node, name)?)));
     let (mut rows, mut keys) = (Vec::new(), 0);
     // What a job states replaces the flag, because it changes without a restart.
     for (name, expectation) in from_flag.chain(stated).collect::<BTreeMap<_, _>>() {
         let (range, mut job) = (KeyRange::prefix(format!("{name}{SEPARATOR}").as_bytes()), None);
-        keys += node.walk_jobs(vec![range], |found| job = Some(found)).await?;
+        keys += listing::walk_jobs(node, vec![range], |found| job = Some(found)).await?;
         rows.push((name.as_str(), job, expectation));
     }
     let mut page = Page::default();

@@ -8,7 +8,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::Node;
+use holdfast_node::Node;
 use holdfast_state_machine::{Machine, QueueKey};
 
 const QUEUES_PER_STEP: usize = 512;
@@ -81,27 +81,25 @@ pub struct Survey {
     pub searched_until: Option<Bytes>,
 }
 
-impl Node {
-    /// Surveys the locks in this member's state whose names `is_visible` accepts.
-    pub async fn survey(&self, query: SurveyQuery, is_visible: impl Fn(&[u8]) -> bool) -> Survey {
-        let mut scan = Scan::new(query);
-        while scan.step(&self.replica.machine(), &is_visible) {
-            tokio::task::yield_now().await;
-        }
-        scan.finish()
+/// Surveys the locks in this member's state whose names `is_visible` accepts.
+pub async fn survey(node: &Node, query: SurveyQuery, is_visible: impl Fn(&[u8]) -> bool) -> Survey {
+    let mut scan = Scan::new(query);
+    while scan.step(&node.replica.machine(), &is_visible) {
+        tokio::task::yield_now().await;
     }
+    scan.finish()
+}
 
-    /// The first entry of the queue `name` that matches `search`, and the number of entries before it.
-    pub fn first_match(&self, name: &[u8], search: &[u8]) -> Option<(QueueKey, usize)> {
-        Search::new(search)?.entry_in(&self.replica.machine(), name)
-    }
+/// The first entry of the queue `name` that matches `search`, and the number of entries before it.
+pub fn first_match(node: &Node, name: &[u8], search: &[u8]) -> Option<(QueueKey, usize)> {
+    Search::new(search)?.entry_in(&node.replica.machine(), name)
+}
 
-    /// The first place of the queue `name` that does not have its turn, and the number of places before it.
-    pub fn first_waiter(&self, name: &[u8]) -> Option<(QueueKey, usize)> {
-        let machine = self.replica.machine();
-        let (_, size) = machine.queue_sizes(Bound::Included(name)).next()?;
-        Some((machine.place_at(name, size?.first_waiter?)?, size?.turns))
-    }
+/// The first place of the queue `name` that does not have its turn, and the number of places before it.
+pub fn first_waiter(node: &Node, name: &[u8]) -> Option<(QueueKey, usize)> {
+    let machine = node.replica.machine();
+    let (_, size) = machine.queue_sizes(Bound::Included(name)).next()?;
+    Some((machine.place_at(name, size?.first_waiter?)?, size?.turns))
 }
 
 struct Scan {

@@ -9,12 +9,11 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 use holdfast_common::once::{self, Expectation, SEPARATOR, State};
 
-use crate::Node;
 use holdfast_base::types::KeyRange;
-use holdfast_mvcc::{Range, Record};
+use holdfast_mvcc::Record;
+use holdfast_node::Node;
 use holdfast_raft::replica::Failure;
 
-const KEYS_PER_STEP: i64 = 512;
 /// These bound the work of a step. A longer key is no record, and a longer value is unreadable.
 const MAX_KEY_BYTES: usize = 4 << 10;
 const MAX_VALUE_BYTES: usize = 8 << 10;
@@ -46,85 +45,60 @@ pub struct JobRun {
     pub detail: String,
 }
 
-impl Node {
-    /// Passes on each job with records in `ranges`, which must ascend. Returns the number of visited keys.
-    pub async fn walk_jobs(
-        &self,
-        ranges: Vec<KeyRange>,
-        mut found: impl FnMut(Job),
-    ) -> Result<usize, Failure> {
-        let (mut current, mut visited) = (None, 0);
-        for range in ranges {
-            let add = |mut keys: Vec<Record>| {
-                keys.retain(|it| {
-                    it.key().len() <= MAX_KEY_BYTES && Expectation::job_of(it.key()).is_none()
-                });
-                gather(&mut keys, &mut current, |job| found(self.with_crash(job)));
-            };
-            visited += self.walk_keys(range, add).await?;
-        }
-        if let Some(job) = current {
-            found(self.with_crash(job));
-        }
-        Ok(visited)
-    }
-
-    /// Searches all keys for expectations, and passes on the job's name, the create revision and the value of each.
-    /// Returns the number of visited keys.
-    pub async fn walk_expectations(
-        &self,
-        mut found: impl FnMut(&[u8], i64, &[u8]),
-    ) -> Result<usize, Failure> {
-        let step = |keys: Vec<Record>| {
-            for pair in keys {
-                if let Some(name) = Expectation::job_of(pair.key()) {
-                    found(name, pair.create_revision(), pair.value());
-                }
-            }
+/// Passes on each job with records in `ranges`, which must ascend. Returns the number of visited keys.
+pub async fn walk_jobs(
+    node: &Node,
+    ranges: Vec<KeyRange>,
+    mut found: impl FnMut(Job),
+) -> Result<usize, Failure> {
+    let (mut current, mut visited) = (None, 0);
+    for range in ranges {
+        let add = |mut keys: Vec<Record>| {
+            keys.retain(|it| {
+                it.key().len() <= MAX_KEY_BYTES && Expectation::job_of(it.key()).is_none()
+            });
+            gather(&mut keys, &mut current, |job| found(with_crash(node, job)));
         };
-        self.walk_keys(KeyRange::prefix(b""), step).await
+        visited += node.walk_keys(range, add).await?;
     }
-
-    /// What the job `name` has stated, in the state of this member.
-    pub fn expectation(&self, name: &str) -> Option<Expectation> {
-        Expectation::parse(self.replica.view().get(Expectation::key(name).as_bytes())?.value())
+    if let Some(job) = current {
+        found(with_crash(node, job));
     }
+    Ok(visited)
+}
 
-    /// Passes on the keys of the range `rest` in order, a step at a time. Returns their number.
-    pub(super) async fn walk_keys(
-        &self,
-        mut rest: KeyRange,
-        mut step: impl FnMut(Vec<Record>),
-    ) -> Result<usize, Failure> {
-        let mut visited = 0;
-        loop {
-            let query = Range { limit: KEYS_PER_STEP, ..Range::all(rest.clone()) };
-            let (page, _) = self.replica.long_range(self.replica.view(), query).await?;
-            visited += page.records.len();
-            let last = page.records.last().filter(|_| page.more);
-            let next = last.map(|last| Bytes::from([last.key(), b"\0"].concat()));
-            step(page.records);
-            tokio::task::yield_now().await;
-            rest = match (next, rest) {
-                (None, _) => return Ok(visited),
-                (Some(start), KeyRange::Span { end, .. }) => KeyRange::Span { start, end },
-                (Some(start), _) => KeyRange::From(start),
-            };
-        }
-    }
-
-    /// An attempt has crashed if its record is the same before and after a moment in which it did not hold the lock.
-    fn with_crash(&self, mut job: Job) -> Job {
-        if job.state == JobState::Running {
-            let holder = self.first_in_queue(job.name()).map(|it| it.record.create_revision());
-            let revision = self.replica.view().get(job.latest.key()).map(|it| it.mod_revision());
-            let holds = holder == parse(&job.latest).map(|it| it.token);
-            if !holds && revision == Some(job.latest.mod_revision()) {
-                job.state = JobState::Crashed;
+/// Searches all keys for expectations, and passes on the job's name, the create revision and the value of each.
+/// Returns the number of visited keys.
+pub async fn walk_expectations(
+    node: &Node,
+    mut found: impl FnMut(&[u8], i64, &[u8]),
+) -> Result<usize, Failure> {
+    let step = |keys: Vec<Record>| {
+        for pair in keys {
+            if let Some(name) = Expectation::job_of(pair.key()) {
+                found(name, pair.create_revision(), pair.value());
             }
         }
-        job
+    };
+    node.walk_keys(KeyRange::prefix(b""), step).await
+}
+
+/// What the job `name` has stated, in the state of this member.
+pub fn expectation(node: &Node, name: &str) -> Option<Expectation> {
+    Expectation::parse(node.replica.view().get(Expectation::key(name).as_bytes())?.value())
+}
+
+/// An attempt has crashed if its record is the same before and after a moment in which it did not hold the lock.
+fn with_crash(node: &Node, mut job: Job) -> Job {
+    if job.state == JobState::Running {
+        let holder = node.first_in_queue(job.name()).map(|it| it.record.create_revision());
+        let revision = node.replica.view().get(job.latest.key()).map(|it| it.mod_revision());
+        let holds = holder == parse(&job.latest).map(|it| it.token);
+        if !holds && revision == Some(job.latest.mod_revision()) {
+            job.state = JobState::Crashed;
+        }
     }
+    job
 }
 
 /// Adds `keys`, which ascend, to the `current` job, and passes on each job that they complete.
