@@ -208,7 +208,8 @@ pub(super) async fn get(command: Connected<Get>) -> Result {
         ..RangeRequest::default()
     };
     let RangeResponse { header: head, kvs, more, count } = caller.read("KV/Range", request).await?;
-    if get.form.is_json() {
+    // Scripts capture that value, and set ETCDCTL_WRITE_OUT for other commands.
+    if get.form.is_json() && !get.print_value_only {
         json_line(&json::Range {
             header: header(head),
             kvs: kvs.iter().map(pair).collect(),

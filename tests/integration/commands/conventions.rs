@@ -91,6 +91,9 @@ async fn output_is_json_on_request() {
             }
         }
     }
+    let variables = [("ETCDCTL_ENDPOINTS", at.as_str()), ("ETCDCTL_WRITE_OUT", "json")];
+    let value = with(&variables, &["get", "boss/", "--prefix", "--print-value-only"]).await;
+    assert_eq!(value.stdout, b"host:1\n");
     let shown = run(&at, &["locks", "show", "boss"]).await;
     assert!(text(&shown).contains("value: host:1\n"), "{}", text(&shown));
     let mut holding = Running::spawn(&at, &["lock", "jobs", "-w", "json"]);
