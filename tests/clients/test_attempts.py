@@ -1,4 +1,4 @@
-"""The results and retries of docs/reference/once-specification.md, alike in the command and in every library."""
+"""The specified results and retries of `once`, alike in the command and in every library."""
 
 import json
 import time

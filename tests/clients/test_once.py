@@ -1,4 +1,4 @@
-"""`once` in every library: docs/reference/once-specification.md, on real members and before the scripted server.
+"""`once` in every library, as it is specified, on real members and before the scripted server.
 
 The clients take each step together, each with a name of its own, so that they share all waits.
 """

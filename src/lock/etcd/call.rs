@@ -157,7 +157,7 @@ impl Call {
         }
     }
 
-    /// Joins the queue with a claim for `hold`, which is empty unless the client counts its holds.
+    /// Creates or finds the key, and claims it. `hold` is empty, except for a reentrant Acquire, which names each of its holds.
     ///
     /// Has no timeout and continues after a client disconnect, because only the outcome shows what was created.
     pub async fn join(&mut self, join: JoinKind, hold: String) -> Result<Place, EnterFailure> {
@@ -257,8 +257,8 @@ impl Call {
     /// member without losing its place. With `repetition_wait`, a member that stops withdraws its claim after that time. A repeated
     /// call has a claim of its own by then.
     pub async fn undo(&mut self, failure: EnterFailure, repetition_wait: Option<Duration>) {
-        // Only this failure promises that the call has left the queue. If that takes too long, the caller's own deadline ends its
-        // wait.
+        // A caller that receives `DeadlineNear` may assume that its key is gone, so that is sent after the removal. Any other
+        // failure is sent at once.
         let is_deferred = failure == EnterFailure::DeadlineNear;
         if let Some(response) = self.response.take_if(|_| !is_deferred) {
             let _ = response.send(Err(failure));
@@ -295,7 +295,8 @@ impl Call {
     }
 }
 
-/// Undoes a grant that the client did not receive. Dropping this leaves the grant unchanged.
+/// Undoes a grant that the client did not receive, as when it resets the stream while the response is on its way.
+/// Dropping this leaves the grant unchanged.
 pub struct GrantUndo {
     node: Arc<Node>,
     /// The lease, if the server created it.

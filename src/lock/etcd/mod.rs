@@ -5,9 +5,9 @@
 //! | module | |
 //! | --- | --- |
 //! | [`call`] | the steps that create or remove something: lease, join, answer and undo |
-//! | [`place`] | the steps that only read: wait and confirm |
+//! | [`place`] | the steps that create nothing: wait and confirm |
 //! | [`leader`], [`peer_service`] | the wait on the Raft leader, and how a follower asks for it |
-//! | [`shared_claims`] | which calls of this member depend on the same key |
+//! | [`shared_claims`] | the *claims* of calls on a key. Several calls can share one key, which is deleted with its last claim. |
 //! | [`server_leases`] | the leases of calls that pass none |
 //! | [`service`], [`rules`] | the gRPC handlers of Lock and Unlock, and the operator's setting for Unlock |
 //! | [`acquire`] | our own Acquire and Campaign, which add to these steps |
@@ -74,7 +74,7 @@ async fn run(mut call: Call) {
 fn join_command(call: &Call, lease: LeaseId) -> JoinKind {
     let Request { owner, client, .. } = &call.request;
     let (enqueue, client) = (call.request.enqueue(lease), client.clone());
-    // An earlier version would take the caller for one of our own API, and report the delete of its key as a loss.
+    // Before that cluster version, this flag marks a caller of Acquire. The history would then count a release by a delete as a loss.
     let owns_lease = call.has_server_lease() && call.node.replica.supports(OWNED_LEASES_SINCE);
     if owner.is_empty() && !owns_lease {
         return JoinKind::EnqueueFrom { enqueue, client };
