@@ -164,7 +164,8 @@ async fn run(mut call: Call, terms: Terms, if_taken: IfTaken, was_leaderless: Ar
             call.keep(&place);
         }
         match if_taken {
-            _ if place.joined_as_holder => {}
+            // A caller whose wait has ended waits for the token, or for the end of its sender.
+            _ if place.joined_as_holder => drop(if_taken),
             IfTaken::GiveUp => return Err(EnterFailure::Busy),
             // The receiver may have been dropped.
             IfTaken::Wait(token) => _ = token.send(place.key.create_revision),

@@ -22,10 +22,11 @@ pub mod server_leases;
 pub mod service;
 pub(crate) mod shared_claims;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use self::call::{Call, EnterFailure, GrantUndo, Granted, Request};
-use self::server_leases::SERVER_LEASE_TTL_SECONDS;
+use self::server_leases::{SERVER_LEASE_TTL_SECONDS, ServerLeases};
 use crate::QueueServices;
 use holdfast_base::types::LeaseId;
 use holdfast_state_machine::{Join, JoinKind, OWNED_LEASES_SINCE};
@@ -40,19 +41,19 @@ pub async fn lock(
     queues: &QueueServices,
     request: Request,
 ) -> Result<(Granted, GrantUndo), EnterFailure> {
-    if request.lease.is_none() {
-        queues.server_leases.count();
-    }
+    let server_leases = request.lease.is_none().then(|| queues.server_leases.clone());
     let (call, response) = Call::new(queues, request);
     // The task outlives a disconnect of the client. Only it knows what the call has created, so only it can undo that.
-    queues.node.replica.spawn(run(call));
+    queues.node.replica.spawn(run(call, server_leases));
     response.await
 }
 
-async fn run(mut call: Call) {
+/// `server_leases` is set if the caller has passed no lease.
+async fn run(mut call: Call, server_leases: Option<Arc<ServerLeases>>) {
     let steps = async {
         // The caller's lease, or a new one.
         let lease = call.lease(SERVER_LEASE_TTL_SECONDS).await?;
+        server_leases.inspect(|it| it.count());
         // One commit creates the key NAME/LEASE at the end of the queue, or finds it there.
         let place = call.join(join_command(&call, lease), String::new()).await?;
         let granting = async {

@@ -20,7 +20,7 @@ pub struct ServerLeases {
 }
 
 impl ServerLeases {
-    /// How many calls of etcd's services have asked for one since the member started.
+    /// How many were created for etcd's calls since the member started.
     pub fn created(&self) -> u64 {
         self.created.load(Ordering::Relaxed)
     }
