@@ -69,7 +69,7 @@ async fn the_guides_steps_work_at_any_member_and_free_only_their_own_run() {
     }
     let history = Shell::new(first).out("locks history deploy --limit 1 --json").await;
     assert_eq!(serde_json::from_str::<Value>(&history).unwrap()["end"], "released");
-    for id in ["", " ", "-", "$RUN", "{{ run }}", &"1".repeat(201)] {
+    for id in ["", " ", "-", "$RUN", "{{ run }}", "%RUN_ID%", "deploy-", "/eu", &"1".repeat(201)] {
         for verb in ["acquire", "renew", "release"] {
             assert_eq!(result(step(&second, verb, id)).await.0, Some(2), "{verb} {id:?}");
         }

@@ -19,6 +19,7 @@ use super::calls::Reply;
 use super::{Failed, by_handle, confirm, new_request_id, report, terms};
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
+use crate::cli::lock::template::check_expanded;
 use crate::cli::lock::{EXIT_LOST, EXIT_USAGE, default_owner, failed};
 use crate::cli::locks::holders;
 use crate::cli::notice;
@@ -35,6 +36,9 @@ const REQUEST_ID_PREFIX: &str = "holdfast pipeline ";
 const MAX_ID_BYTES: usize = 200;
 const _: () = assert!(REQUEST_ID_PREFIX.len() + MAX_ID_BYTES <= MAX_TEXT_BYTES);
 
+/// One of these is left at the end of `deploy-$RUN_ID` if the variable is unset.
+const SEPARATORS: [char; 5] = ['-', '_', '.', '/', ':'];
+
 const TAG_START: &str = " #";
 const RANDOM_DIGITS: usize = 12;
 
@@ -47,15 +51,18 @@ impl FromStr for PipelineId {
 
     /// Refuses what all runs would have in common by mistake, because each would then release the others' locks.
     fn from_str(text: &str) -> Result<PipelineId, String> {
-        if !text.contains(char::is_alphanumeric) {
-            Err("it has no letter or digit: is its variable set in this step?".to_owned())
-        } else if ["$", "`", "{{"].iter().any(|sign| text.contains(sign)) {
-            Err("it has $, ` or {{: without expansion, all runs would have this id".to_owned())
-        } else if text.trim().len() > MAX_ID_BYTES {
+        // An id that has passed through a file can end with a line break.
+        let text = text.trim();
+        if !text.contains(char::is_alphanumeric) || text.trim_matches(SEPARATORS) != text {
+            Err("it is empty, or begins or ends with a separator: is its variable set in this step?".to_owned())
+        } else if ["$", "`", "{{"].iter().any(|sign| text.contains(sign))
+            || check_expanded(text).is_err()
+        {
+            Err("it is a template: without expansion, all runs would have this id".to_owned())
+        } else if text.len() > MAX_ID_BYTES {
             Err(format!("it has more than {MAX_ID_BYTES} bytes"))
         } else {
-            // An id that has passed through a file can end with a line break.
-            Ok(PipelineId(text.trim().to_owned()))
+            Ok(PipelineId(text.to_owned()))
         }
     }
 }
