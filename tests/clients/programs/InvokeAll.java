@@ -13,7 +13,8 @@ final class InvokeAll {
       return Bank.call("POST", "/payments");
     };
     try (var hf = Holdfast.connect()) {
-      hf.once(System.getenv("JOB"), "1").retryPause(Duration.ofMillis(100))
+      hf.once(System.getenv("JOB"), "1")
+          .retryPause(Duration.ofMillis(100))
           .call(attempt -> pool.invokeAll(List.of(pay)));
     } finally {
       pool.shutdownNow();
