@@ -168,9 +168,9 @@ mod tests {
         member.apply(grant(7, 60));
         for round in 0..50 {
             let released = format!("released-{round}/7");
-            member.apply(Command::Put(put_on(&released, "", 7)));
-            member.apply(Command::DeleteRange(delete(one(&released))));
-            member.apply(Command::Put(put_on("held/7", "", 7)));
+            member.apply(Command::put(put_on(&released, "", 7)));
+            member.apply(Command::delete(delete(one(&released))));
+            member.apply(Command::put(put_on("held/7", "", 7)));
         }
         let mut summarizer = Summarizer::default();
         member.machine.image().flatten().for_each(|pair| summarizer.add(&pair).unwrap());
@@ -190,7 +190,7 @@ mod tests {
             for (key, lease) in
                 [("a/7", 7), ("a/1a", 26), ("b/26", 26), ("c/7", 7), ("c/7", 0), ("data", 7)]
             {
-                member.apply(Command::Put(put_on(key, "", lease)));
+                member.apply(Command::put(put_on(key, "", lease)));
             }
             let (all, mut refused) = (Vec::from_iter(member.machine.image().flatten()), 0);
             for missing in 0..=all.len() {

@@ -34,7 +34,7 @@ use holdfast_state_machine::testing::{
     Member, everything, grant, key, put, put_on, random_command,
 };
 use holdfast_state_machine::{
-    ClusterVersion, Command, CommandEntry, Enqueue, Join, Machine, Origin, Position, RestoreRebase,
+    ClusterVersion, Command, CommandEntry, Join, Machine, Origin, Position, RestoreRebase,
     StatePart,
 };
 
@@ -210,13 +210,12 @@ fn leases_keep_their_remaining_ttl_and_locks_their_holders() {
     let mut scene = Fixture::new();
     let mut member = Member::new();
     member.apply_at(1_000, grant(7, 60));
-    member.apply_at(31_000, Command::Put(put_on("with", "lease", 7)));
+    member.apply_at(31_000, Command::put(put_on("with", "lease", 7)));
     let join = Join {
-        enqueue: Enqueue { name: key("n"), lease: LeaseId(7), value: key(""), rewrite: false },
-        owner: "alice".to_owned(),
-        client: "10.0.0.9:1".to_owned(),
-        session: true,
-        only_if_free: false,
+        owner: Some("alice".to_owned()),
+        client: Some("10.0.0.9:1".to_owned()),
+        owns_lease: true,
+        ..Join::new(key("n"), LeaseId(7))
     };
     member.apply_at(41_000, Command::Join(join));
     let file = scene.file(&snapshot_of(&member.machine));
@@ -234,10 +233,10 @@ fn with_lock() -> Member {
     let mut member = Member::new();
     member.apply(Command::RaiseVersion(ClusterVersion::SUPPORTED));
     member.apply(grant(7, 60));
-    member.apply(Command::Put(put("data", "1")));
-    member.apply(Command::Put(put_on("moved", "1", 7)));
-    member.apply(Command::Put(put("moved", "2")));
-    member.apply(Command::Put(put_on("n/7", "", 7)));
+    member.apply(Command::put(put("data", "1")));
+    member.apply(Command::put(put_on("moved", "1", 7)));
+    member.apply(Command::put(put("moved", "2")));
+    member.apply(Command::put(put_on("n/7", "", 7)));
     member
 }
 
@@ -263,7 +262,7 @@ fn a_restored_cluster_compacts_by_default_only_if_the_saved_one_did() {
     for (first, compacts) in [(founded, true), (Command::name_incarnation(incarnation), false)] {
         let mut member = Member::new();
         member.apply(first);
-        member.apply(Command::Put(put("a", "1")));
+        member.apply(Command::put(put("a", "1")));
         // The second file is from a member that was restored and never started.
         for _ in 0..2 {
             let file = scene.file(&snapshot_of(&member.machine));
@@ -278,7 +277,7 @@ fn a_restored_cluster_compacts_by_default_only_if_the_saved_one_did() {
 fn members_restored_from_one_file_agree_and_from_two_do_not() {
     let mut scene = Fixture::new();
     let mut member = Member::new();
-    member.apply(Command::Put(put("a", "1")));
+    member.apply(Command::put(put("a", "1")));
     let file = scene.file(&snapshot_of(&member.machine));
     let (first, _) = scene.restored(&file, DEFAULT);
     let (second, _) = scene.restored(&file, DEFAULT);
@@ -298,7 +297,7 @@ fn members_restored_from_one_file_agree_and_from_two_do_not() {
             "its state would differ: {plan:?}"
         );
     }
-    member.apply(Command::Put(put("a", "2")));
+    member.apply(Command::put(put("a", "2")));
     let later = scene.file(&snapshot_of(&member.machine));
     assert_ne!(scene.restored(&later, DEFAULT).0.cluster_id, first.cluster_id);
 }
@@ -320,7 +319,7 @@ fn attempt(
 fn a_refused_file_changes_nothing_and_only_a_members_data_are_set_aside() {
     let mut scene = Fixture::new();
     let mut machine = Member::new();
-    machine.apply(Command::Put(put("a", "1")));
+    machine.apply(Command::put(put("a", "1")));
     let mut bytes = snapshot_of(&machine.machine);
     let whole = scene.file(&bytes);
     let member = scene.member();

@@ -18,7 +18,7 @@ use holdfast_messages::pb::v3electionpb::{
 };
 use holdfast_node::Caller;
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{EndingCall, Proclaim, Right, queue_range};
+use holdfast_state_machine::{Command, Proclaim, Right, queue_range};
 
 use holdfast_etcd_api::{convert, header};
 use holdfast_grpc::callers;
@@ -156,8 +156,8 @@ impl Election for ElectionServices {
         check_size(&self.queues.node, &request)?;
         let leader = leader_key(request.leader)?;
         let caller = self.caller(&metadata).await?;
-        let leave = EndingCall::Leave { key: leader.key, create_revision: leader.rev };
-        let left = self.queues.node.logins.propose_for(caller, leave.by(client)).await;
+        let leave = Command::Leave { key: leader.key, create_revision: leader.rev, client };
+        let left = self.queues.node.logins.propose_for(caller, leave).await;
         let revision = left.map_err(as_unknown)?.revision;
         let header = Some(header::at(&self.queues.node, revision));
         Ok(Response::new(ResignResponse { header }))

@@ -16,7 +16,7 @@ use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::elections_server::Elections;
 use holdfast_messages::pb::holdfastpb::observe_response;
 use holdfast_node::Node;
-use holdfast_state_machine::{Proclaim, QueueKey, Release, ReleaseFrom, queue_range};
+use holdfast_state_machine::{Proclaim, QueueKey, Release, queue_range};
 
 use holdfast_grpc::connection::{Connection, call_memory};
 use holdfast_grpc::heartbeat::Heartbeat;
@@ -90,8 +90,8 @@ impl Elections for ElectionServices {
         let (metadata, request) = checked_parts(node, request)?;
         let (name, token) = (checked_name(request.name)?, checked_token(request.term)?);
         let caller = caller(node, &metadata).await?;
-        let release = Release { name, token, forced: None };
-        let release = ReleaseFrom { release, lease: LeaseId(request.lease), client };
+        let (lease, client) = (LeaseId(request.lease), Some(client));
+        let release = Release { name, token, forced: None, lease, client };
         let resigned = release_and_log(node, caller, release).await?;
         Ok(Response::new(pb::ResignResponse { header: current_header(node), resigned }))
     }

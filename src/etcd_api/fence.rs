@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tonic::metadata::MetadataMap;
 use tonic::{Response, Status};
 
-use holdfast_state_machine::{Command, Fence, Fenced, KvWrite};
+use holdfast_state_machine::Fence;
 
 use holdfast_grpc::status;
 
@@ -110,19 +110,6 @@ pub(super) fn confirm<T>(fences: usize, mut response: Response<T>) -> Response<T
         response.metadata_mut().insert(FENCE_CHECKED, fences.into());
     }
     response
-}
-
-/// Wraps `write` so that it is only applied if `fences` are valid.
-pub fn guard(fences: Vec<Fence>, write: KvWrite) -> Command {
-    if !fences.is_empty() {
-        return Command::Fenced(Fenced { fences, write });
-    }
-    match write {
-        KvWrite::Put(put) => Command::Put(put),
-        KvWrite::DeleteRange(delete) => Command::DeleteRange(delete),
-        KvWrite::Txn(txn) => Command::Txn(txn),
-        KvWrite::DeleteData(_) => Command::Fenced(Fenced { fences, write }),
-    }
 }
 
 #[cfg(test)]

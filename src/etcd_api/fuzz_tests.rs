@@ -82,17 +82,17 @@ fn a_damaged_write_is_refused_or_applied() {
         if let Ok(request) = PutRequest::decode(bytes)
             && let Ok(put) = convert::put(request)
         {
-            applied.apply(Command::Put(put));
+            applied.apply(Command::put(put));
         }
         if let Ok(request) = DeleteRangeRequest::decode(bytes)
             && let Ok(delete) = convert::delete_range(request)
         {
-            applied.apply(Command::DeleteRange(delete));
+            applied.apply(Command::delete(delete));
         }
         if let Ok(request) = TxnRequest::decode(bytes)
             && let Ok(txn) = convert::txn(request, MAX_OPS)
         {
-            applied.apply(Command::Txn(txn));
+            applied.apply(Command::txn(txn));
         }
     });
     assert!(applied.index > 0, "no input was accepted");
@@ -101,7 +101,7 @@ fn a_damaged_write_is_refused_or_applied() {
 #[test]
 fn a_damaged_read_is_refused_or_answered() {
     let mut applied = Applied::new();
-    applied.apply(Command::Put(convert::put(put()).expect("valid")));
+    applied.apply(Command::put(convert::put(put()).expect("valid")));
     let view = applied.machine.store().view();
     mutations(&[range().encode_to_vec()], |bytes, _| {
         let Ok(request) = RangeRequest::decode(bytes) else { return };

@@ -14,7 +14,7 @@ use holdfast_messages::pb::etcdserverpb::{
 };
 use holdfast_node::{Applied, Caller, Node};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{Command, EndingCall, Rejection, Reply, Right};
+use holdfast_state_machine::{Command, Rejection, Reply, Right};
 
 use super::keep_alive::{self, KeepAlives};
 use super::{convert, header};
@@ -68,7 +68,7 @@ impl Lease for LeaseService {
         let caller = callers::caller(&self.node, request.metadata()).await?;
         let client = Connection::from_extensions(request.extensions()).peer_address();
         let id = LeaseId(request.into_inner().id);
-        let revoke = EndingCall::LeaseRevoke { id }.by(client);
+        let revoke = Command::LeaseRevoke { id, client, is_crash: false };
         let applied = self.node.logins.propose_for(caller, revoke).await?;
         let header = header::at(&self.node, applied.revision);
         Ok(Response::new(LeaseRevokeResponse { header: Some(header) }))
@@ -160,14 +160,14 @@ impl LeaseService {
         ttl_seconds: i64,
     ) -> Result<Applied, Failure> {
         if !wanted.is_none() {
-            let grant = Command::LeaseGrant { id: wanted, ttl_seconds };
+            let grant = Command::grant(wanted, ttl_seconds);
             return self.node.logins.propose_for(caller, grant).await;
         }
         let mut attempts = 0;
         loop {
             attempts += 1;
             let id = self.node.new_lease_id();
-            let grant = Command::LeaseGrant { id, ttl_seconds };
+            let grant = Command::grant(id, ttl_seconds);
             match self.node.logins.propose_for(caller.clone(), grant).await {
                 Err(Failure::Rejected(Rejection::LeaseExists(_))) if attempts < ID_ATTEMPTS => {}
                 other => return other,

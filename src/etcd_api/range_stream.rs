@@ -160,7 +160,7 @@ mod tests {
                 })
             };
             let success = keys.map(put).collect();
-            self.apply(Command::Txn(Txn { compares: vec![], success, failure: vec![] }));
+            self.apply(Command::txn(Txn { compares: vec![], success, failure: vec![] }));
         }
 
         /// Starts a server on its own port. Returns a client with a small window.

@@ -1,46 +1,23 @@
-//! Chooses the command for a Put, DeleteRange or Txn: the plain one, or one with fences or with the client's address.
+//! Builds the command for a Put, DeleteRange or Txn.
 //!
-//! A write is replicated with that address only if it may create or end a place in a queue, or delete a record of `once`.
+//! A write is replicated with its client's address only if it may create or end a place in a queue, or delete a record of `once`.
 //! Listings, the history of locks and the log show it.
 
 use std::net::SocketAddr;
 
 use holdfast_mvcc::{Txn, TxnOp};
-use holdfast_state_machine::{Command, Fence, Fenced, KvWrite, WriteFrom, queue_name};
+use holdfast_state_machine::{Command, KvWrite, Write, queue_name};
 
-use super::fence::{self, Fences};
+use super::fence::Fences;
 
-/// Like [`command`], with fences of both kinds.
-pub(super) fn fenced_command(
-    fences: Fences,
-    write: KvWrite,
-    client: Option<SocketAddr>,
-) -> Command {
-    let Fences { exclusive, shared } = fences;
-    if shared.is_empty() {
-        return command(exclusive, write, client);
-    }
-    let client = client.map(|client| client.to_string()).unwrap_or_default();
-    Command::FencedShared {
-        shared,
-        write: WriteFrom { client, write: Fenced { fences: exclusive, write } },
-    }
-}
-
-/// The command for `write` by `client`, with `fences`.
-fn command(fences: Vec<Fence>, write: KvWrite, client: Option<SocketAddr>) -> Command {
-    let is_named = match &write {
+pub(super) fn fenced_command(fences: Fences, op: KvWrite, client: Option<SocketAddr>) -> Command {
+    let is_named = match &op {
         KvWrite::Put(put) => may_name_place(&put.key),
         KvWrite::Txn(txn) => needs_address(txn),
         KvWrite::DeleteRange(_) | KvWrite::DeleteData(_) => true,
     };
-    match client {
-        Some(client) if is_named => {
-            let (client, write) = (client.to_string(), Fenced { fences, write });
-            Command::WriteFrom(WriteFrom { client, write })
-        }
-        _ => fence::guard(fences, write),
-    }
+    let client = client.filter(|_| is_named).map(|it| it.to_string()).unwrap_or_default();
+    Command::Write(Write { op, fences: fences.exclusive, shared_fences: fences.shared, client })
 }
 
 /// Whether `key` may end with the id of a lease. The state of this member may be too old to show that it is a place.

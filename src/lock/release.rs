@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use holdfast_node::{Caller, Node};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{Command, QueueKey, ReleaseFrom, Reply, RequestRelease};
+use holdfast_state_machine::{Command, QueueKey, Release, Reply, RequestRelease};
 
 /// How long to wait until the holder has received a release request.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,9 +25,9 @@ pub enum ReleaseResult {
 pub async fn release(
     node: &Node,
     caller: Caller,
-    release: ReleaseFrom,
+    release: Release,
 ) -> Result<ReleaseResult, Failure> {
-    let command = Command::ReleaseFrom(release);
+    let command = Command::Release(release);
     match node.logins.propose_for(caller, command).await?.reply {
         Reply::Left(true) => Ok(ReleaseResult::Done),
         Reply::ReleasedByOther => Ok(ReleaseResult::OwnedByOther),

@@ -28,8 +28,8 @@ use holdfast_messages::pb::holdfastpb::check_response::Standing;
 use holdfast_messages::pb::holdfastpb::locks_server::Locks;
 use holdfast_node::{Caller, MAX_STREAMS, Node, QueuePosition};
 use holdfast_state_machine::{
-    EndingCall, Force, Principal, QueueKey, Release, ReleaseFrom, ReleaseHold, Reply,
-    RequestRelease, Right, queue_name,
+    Command, Force, Principal, QueueKey, Release, ReleaseHold, Reply, RequestRelease, Right,
+    queue_name,
 };
 
 use holdfast_grpc::connection::{Connection, call_memory};
@@ -248,11 +248,11 @@ impl Locks for LocksService {
         let caller = caller(node, &metadata).await?;
         let hold = checked_text("hold", request.hold)?;
         let (released, held) = if hold.is_empty() {
-            let release = Release { name, token, forced: None };
-            let release = ReleaseFrom { release, lease: LeaseId(request.lease), client };
+            let (lease, client) = (LeaseId(request.lease), Some(client));
+            let release = Release { name, token, forced: None, lease, client };
             (release_and_log(node, caller, release).await?, false)
         } else {
-            let release = EndingCall::ReleaseHold(ReleaseHold { name, token, hold }).by(client);
+            let release = Command::ReleaseHold(ReleaseHold { name, token, hold, client });
             let applied = node.logins.propose_for(caller, release).await;
             match applied.map_err(status::holdfast_status)?.reply {
                 Reply::Left(left) => (left, false),
@@ -406,8 +406,11 @@ impl Locks for LocksService {
         };
         let caller = caller(node, &metadata).await?;
         let user = caller.user().unwrap_or_default().to_owned();
-        let release = Release { name: name.clone(), token, forced: Some(force.clone()) };
-        let release = ReleaseFrom { release, lease: LeaseId::NONE, client: client.clone() };
+        let release = Release {
+            forced: Some(force.clone()),
+            client: Some(client.clone()),
+            ..Release::new(name.clone(), token)
+        };
         let released =
             release::release(node, caller, release).await.map_err(status::holdfast_status)?;
         if released == ReleaseResult::Gone {
@@ -461,12 +464,12 @@ fn standing(node: &Node, name: &[u8], token: i64) -> Standing {
 pub async fn release_and_log(
     node: &Node,
     caller: Caller,
-    release: ReleaseFrom,
+    release: Release,
 ) -> Result<bool, Status> {
     let user = caller.user().unwrap_or_default().to_owned();
-    let (name, client) = (release.release.name.clone(), release.client.clone());
+    let (name, client) = (release.name.clone(), release.client.clone());
     // The variable is named `fence` because the log hides fields that are called tokens.
-    let fence = release.release.token;
+    let fence = release.token;
     let released =
         release::release(node, caller, release).await.map_err(status::holdfast_status)?;
     if released == ReleaseResult::OwnedByOther {

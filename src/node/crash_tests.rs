@@ -54,7 +54,7 @@ fn command(index: u64) -> Command {
     let text = |text: String| Bytes::from(text);
     let value = Some(text(format!("value {index} {}", "x".repeat(index as usize * 7 % 90))));
     let key = text(format!("k{}", index % 5));
-    Command::Put(Put { key, value, lease: Some(LeaseId::NONE), prev_kv: false })
+    Command::put(Put { key, value, lease: Some(LeaseId::NONE), prev_kv: false })
 }
 
 /// Most entries end with commands of a session, after which the applier's batch stays open.
@@ -78,7 +78,7 @@ fn commands(index: u64) -> impl Iterator<Item = CommandEntry> {
 fn entry(index: u64) -> LogEntry {
     let term = if index < 10 { 1 } else { 3 };
     // The first command of this chain is rejected, so the reference state has nothing of it.
-    let chain = [Command::LeaseRevoke { id: LeaseId(2) }, command(1)];
+    let chain = [Command::revoke(LeaseId(2)), command(1)];
     let origin = Origin { call: u64::MAX, ..Origin::default() };
     let chain = CommandEntry::series(Timestamp(index), origin, None, &chain).filter(|_| index > 1);
     let encoded = Vec::from_iter(chain.into_iter().chain(commands(index).map(|it| it.encode())));

@@ -79,8 +79,10 @@ pub(super) fn observer(me: MemberId, to: Recipients) -> Observer {
                     Command::PublishMember { .. } => {
                         to.shared.incarnation.set_applied(machine.incarnation());
                     }
-                    Command::Auth(change) if outcome.reply.is_ok() => {
-                        to.auth.on_change(machine, change);
+                    Command::Auth(change) => {
+                        if outcome.reply.is_ok() {
+                            to.auth.on_change(machine, change);
+                        }
                     }
                     Command::Session(SessionCommand {
                         lease,
@@ -89,7 +91,26 @@ pub(super) fn observer(me: MemberId, to: Recipients) -> Observer {
                     }) => {
                         to.auth.on_request(machine, *lease);
                     }
-                    _ => {}
+                    // The recipients above have all that they need of these.
+                    Command::Write(_)
+                    | Command::LeaseGrant { .. }
+                    | Command::LeaseRevoke { .. }
+                    | Command::LeaseRenew { .. }
+                    | Command::LeaseExpire { .. }
+                    | Command::Join(_)
+                    | Command::Withdraw { .. }
+                    | Command::Unlock { .. }
+                    | Command::Leave { .. }
+                    | Command::Release(_)
+                    | Command::ReleaseHold(_)
+                    | Command::Proclaim(_)
+                    | Command::RequestRelease(_)
+                    | Command::AckReleaseRequest { .. }
+                    | Command::ReportLosses(_)
+                    | Command::Session(_)
+                    | Command::ExpireRequests(_)
+                    | Command::Note(_)
+                    | Command::Tick => {}
                 }
                 if entry.origin.member == me {
                     let (call, revision, reply) =

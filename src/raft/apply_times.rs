@@ -73,7 +73,8 @@ mod tests {
             assert_eq!(OPERATIONS[operation as usize], format!("{operation:?}"));
         }
         assert_eq!(Command::Compact { revision: 1 }.operation(), Some(Compaction));
-        assert_eq!(Command::Unlock { key: "m/1".into() }.operation(), Some(Txn));
+        let unlock = Command::Unlock { key: "m/1".into(), client: String::new() };
+        assert_eq!(unlock.operation(), Some(Txn));
         assert_eq!(Command::Tick.operation(), None);
     }
 }

@@ -18,8 +18,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::apply::Edit;
-use super::reserve::Reserve;
-use super::{Command, Enqueue, Machine, Rejection, Reply, queue_key, schema};
+use super::{Command, CommandEntry, Join, Machine, Rejection, Reply, schema};
 use holdfast_base::types::MemberId;
 use holdfast_mvcc::Record;
 
@@ -139,9 +138,8 @@ impl Command {
     /// Whether this is a lock call or campaign that finds its key and leaves it unchanged, as when a holder
     /// reconnects. It adds only its claim, of which a key has a bounded number. `get` reads a key.
     pub fn repeats_place(&self, get: impl FnOnce(&[u8]) -> Option<Record>) -> bool {
-        let Command::JoinWithClaim(join) = self else { return false };
-        let Enqueue { name, lease, value, rewrite } = join.enqueue();
-        get(&queue_key(name, *lease)).is_some_and(|record| !rewrite || record.value() == value)
+        let Command::Join(join @ Join { claim: Some(_), .. }) = self else { return false };
+        get(&join.key()).is_some_and(|record| !join.rewrite || record.value() == join.value)
     }
 
     /// Whether this is a downgrade that a full store allows, because it advances a queue like a release.
@@ -164,24 +162,6 @@ impl Command {
 }
 
 impl Edit<'_> {
-    /// Returns the rejection for `command` if a raised alarm blocks it, and decides whether the entry uses the reserve.
-    pub(super) fn alarm_refusal(&mut self, command: &Command) -> Option<Rejection> {
-        if self.alarms.raised.is_empty() {
-            return None;
-        }
-        let rejection = self.alarms.kinds().refusal(command)?;
-        let (version, get) = (self.version.number, |key: &[u8]| self.writer.get(key));
-        let is_exempt = rejection == Rejection::NoSpace
-            && (version >= REPEAT_WITHOUT_SPACE_SINCE && command.repeats_place(get)
-                || version >= super::LASTING_SESSIONS_SINCE && command.is_downgrade(get));
-        if is_exempt {
-            return None;
-        }
-        self.uses_reserve =
-            Reserve::is_open(self.alarms, *self.version) && self.reserve.admits(self.user, command);
-        (!self.uses_reserve).then_some(rejection)
-    }
-
     pub(super) fn alarm(&mut self, action: AlarmAction) -> Result<Reply, Rejection> {
         let is_automatic = |alarm: Alarm| {
             self.is_by_server
@@ -244,6 +224,23 @@ impl Edit<'_> {
 }
 
 impl Machine {
+    /// Returns whether `entry` is applied from the reserve of a full store, or its rejection if a raised alarm blocks it.
+    pub(super) fn check_alarms(&self, entry: &CommandEntry) -> Result<bool, Rejection> {
+        if self.alarms.raised.is_empty() {
+            return Ok(false);
+        }
+        let command = &entry.command;
+        let Some(rejection) = self.alarms.kinds().refusal(command) else { return Ok(false) };
+        let (version, get) = (self.version.number, |key: &[u8]| self.keys.get(key));
+        let is_exempt = rejection == Rejection::NoSpace
+            && (version >= REPEAT_WITHOUT_SPACE_SINCE && command.repeats_place(get)
+                || version >= super::LASTING_SESSIONS_SINCE && command.is_downgrade(get));
+        if is_exempt {
+            return Ok(false);
+        }
+        if self.reserve_admits(entry.user(), command) { Ok(true) } else { Err(rejection) }
+    }
+
     /// The raised alarms, ordered by member.
     pub fn alarms(&self) -> impl Iterator<Item = Alarm> {
         self.alarms.raised.iter().copied()

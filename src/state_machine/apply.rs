@@ -9,16 +9,16 @@ use super::alarm::Alarms;
 use super::auth::Auth;
 use super::lease::{self, LeaseTerms, OWNERS_SINCE};
 use super::locks::{
-    Ender, JoiningClient, LASTING_SESSIONS_SINCE, Name, Place, Places, Queues, Sessions,
+    JoiningClient, LASTING_SESSIONS_SINCE, Name, Place, Places, Queues, Removal, Sessions,
     names_request, queue_name,
 };
 use super::notes::Notes;
 use super::reserve::Reserve;
 use super::state::PublishedMember;
 use super::{
-    ClusterVersion, Command, CommandEntry, Digest, Effect, ExpiredLease, Fault, Fence, Fenced,
-    KvWrite, LeaseTable, Machine, Outcome, Position, Rejection, Reply, WriteFrom, codec, digest,
-    incarnation, schema, txn,
+    ClusterVersion, Command, CommandEntry, Digest, Effect, ExpiredLease, Fault, Fence, KvWrite,
+    LeaseTable, Machine, Outcome, Position, Rejection, Reply, Write, codec, digest, incarnation,
+    schema, txn,
 };
 use holdfast_base::mutant;
 use holdfast_base::types::{KeyRange, LeaseId, MemberId, Timestamp};
@@ -65,6 +65,10 @@ impl Machine {
         }
         self.now = self.now.max(entry.at);
         self.places.begin_entry();
+        let (uses_reserve, rejection) = match self.check_alarms(entry) {
+            Ok(uses_reserve) => (uses_reserve, None),
+            Err(rejection) => (false, Some(rejection)),
+        };
         let mut edit = Edit {
             writer: Writer::new(&self.history, &mut self.keys, &mut self.space, batch),
             leases: &mut self.leases,
@@ -76,30 +80,20 @@ impl Machine {
             notes: &mut self.notes,
             alarms: &mut self.alarms,
             reserve: &mut self.reserve,
-            uses_reserve: false,
+            uses_reserve,
             auth: &mut self.auth,
             version: &mut self.version,
             user: entry.user(),
             is_by_server: matches!(entry.principal, Some(super::Principal::Server)),
-            joining_client: JoiningClient::default(),
-            writer_client: None,
-            ender: Ender::of(entry),
             now: self.now,
             index: position.index,
             effects: Vec::new(),
             removed_places: Vec::new(),
             previous_heads: BTreeMap::new(),
         };
-        let rejection = edit.alarm_refusal(&entry.command);
-        let rejection = rejection.or_else(|| edit.auth_refusal(entry));
-        let reply = match (rejection, &entry.command) {
-            (Some(rejection), _) => Err(rejection),
-            // Compaction removes from the history, so it bypasses `run`, which only appends.
-            (None, Command::Compact { revision }) => edit.compact(*revision),
-            (None, Command::Session(command)) => {
-                edit.check_session_user(entry, command).and_then(|()| edit.session(command))
-            }
-            (None, command) => edit.run(command),
+        let reply = match rejection.or_else(|| edit.auth_refusal(entry)) {
+            Some(rejection) => Err(rejection),
+            None => edit.run(entry),
         };
         let (revision, events, effects) = edit.finish();
         let outcome = Outcome { revision, reply, events, effects };
@@ -134,12 +128,6 @@ pub(super) struct Edit<'m> {
     pub(super) user: &'m str,
     /// Whether a member proposed the entry on its own, although a client could have.
     pub(super) is_by_server: bool,
-    /// The client that joins a queue with the entry.
-    pub(super) joining_client: JoiningClient,
-    /// The address of the writing client, if the command carries one.
-    pub(super) writer_client: Option<&'m str>,
-    /// How the entry ends places, for their history.
-    pub(super) ender: Ender<'m>,
     pub(super) now: Timestamp,
     index: u64,
     pub(super) effects: Vec<Effect>,
@@ -149,48 +137,41 @@ pub(super) struct Edit<'m> {
     pub(super) previous_heads: BTreeMap<Name, Place>,
 }
 
-impl<'m> Edit<'m> {
-    fn run(&mut self, command: &'m Command) -> Result<Reply, Rejection> {
-        match command {
-            Command::Put(put) => self.checked_put(put),
-            Command::DeleteRange(delete) => Ok(Reply::DeleteRange(self.delete_range(delete))),
-            Command::Txn(txn) => self.txn(txn),
-            Command::Fenced(fenced) => self.fenced(fenced),
-            Command::WriteFrom(WriteFrom { client, write }) => {
-                self.writer_client = Some(client);
-                self.fenced(write)
-            }
-            Command::FencedShared { shared, write: WriteFrom { client, write } } => {
-                self.check_fences(shared, true)?;
-                self.writer_client = Some(client);
-                self.fenced(write)
-            }
-            Command::LeaseGrant { id, ttl_seconds }
-            | Command::LeaseGrantForLock { id, ttl_seconds } => self.grant(*id, *ttl_seconds),
-            Command::LeaseRevoke { id } => self.revoke(*id),
+impl Edit<'_> {
+    fn run(&mut self, entry: &CommandEntry) -> Result<Reply, Rejection> {
+        let removal = Removal::of(entry);
+        match &entry.command {
+            Command::Write(write) => self.run_write(write, removal),
+            Command::Compact { revision } => self.compact(*revision),
+            Command::LeaseGrant { id, ttl_seconds, .. } => self.grant(*id, *ttl_seconds),
+            Command::LeaseRevoke { id, .. } => self.revoke(*id, removal),
             Command::LeaseRenew { ids } => {
                 Ok(Reply::LeaseRenewed(ids.iter().map(|id| self.renew(*id)).collect()))
             }
             // The term needs no check: cluster time is replicated, so a deadline that has passed has passed
             // for every leader, and a renewal by another leader changes `renewed_at_index`.
-            Command::LeaseExpire { term: _, leases } => Ok(self.expire(leases)),
-            Command::ExpireRequests(requests) => Ok(self.expire_requests(requests)),
-            Command::Enqueue(enqueue) => self.enqueue(enqueue).map(Reply::Enqueued),
-            Command::Leave { key, create_revision } => Ok(self.leave(key, *create_revision)),
-            Command::Unlock { key } => Ok(self.unlock(key)),
-            Command::Proclaim(proclaim) => self.proclaim(proclaim),
+            Command::LeaseExpire { term: _, leases } => Ok(self.expire(leases, removal)),
             Command::Join(join) => self.join(join),
-            Command::Release(release) => Ok(self.release(release)),
-            Command::ReleaseFrom(release) => Ok(self.release_from(release)),
+            Command::Withdraw { key, create_revision, claim } => {
+                Ok(self.withdraw(key, *create_revision, claim, removal))
+            }
+            Command::Unlock { key, .. } => Ok(self.unlock(key, removal)),
+            Command::Leave { key, create_revision, .. } => {
+                Ok(self.leave(key, *create_revision, removal))
+            }
+            Command::Release(release) => Ok(self.release(release, removal)),
+            Command::ReleaseHold(release) => Ok(self.release_hold(release, removal)),
+            Command::Proclaim(proclaim) => self.proclaim(proclaim),
             Command::RequestRelease(request) => Ok(self.request_release(request)),
             Command::AckReleaseRequest { key, create_revision } => {
                 Ok(self.ack_release_request(key, *create_revision))
             }
-            Command::JoinWithClaim(claimed) => self.join_with_claim(claimed),
-            Command::Withdraw { key, create_revision, claim } => {
-                Ok(self.withdraw(key, *create_revision, claim))
+            Command::ReportLosses(holds) => Ok(self.report_losses(holds)),
+            Command::Session(command) => {
+                self.check_session_user(entry, command)?;
+                self.session(command, removal)
             }
-            Command::ReleaseHold(release) => Ok(self.release_hold(release)),
+            Command::ExpireRequests(requests) => Ok(self.expire_requests(requests, removal)),
             // The entry was proposed before the member was removed.
             Command::PublishMember { id, .. } if self.retired.contains(id) => Ok(Reply::Done),
             Command::PublishMember { id, name, client_urls } => {
@@ -205,7 +186,6 @@ impl<'m> Edit<'m> {
                 Ok(Reply::Done)
             }
             Command::Note(note) => Ok(self.note(note)),
-            Command::Ending(ending) => self.ending(ending),
             Command::Tick => Ok(Reply::Done),
             Command::DropTombstones => {
                 self.writer.drop_tombstones();
@@ -214,13 +194,12 @@ impl<'m> Edit<'m> {
             Command::RaiseVersion(version) => {
                 *self.version = (*self.version).max(*version);
                 if Places::uses_registrations(*self.version) && !self.places.has_registrations {
-                    self.register_existing_places();
+                    self.register_existing_places(removal);
                 }
                 Ok(Reply::Done)
             }
             Command::Alarm(action) => self.alarm(*action),
             Command::Auth(change) => self.change_auth(change),
-            Command::Compact { .. } | Command::Session(_) => unreachable!("`apply` runs these"),
         }
     }
 
@@ -234,12 +213,6 @@ impl<'m> Edit<'m> {
         Ok(Reply::Compacted)
     }
 
-    fn checked_put(&mut self, put: &Put) -> Result<Reply, Rejection> {
-        txn::check_lease(self.leases, put)?;
-        txn::check_key_exists(self.writer.snapshot(), put)?;
-        Ok(Reply::Put(self.put(put)))
-    }
-
     fn check_fences(&self, fences: &[Fence], may_share: bool) -> Result<(), Rejection> {
         if mutant::is("fence-unchecked") {
             return Ok(());
@@ -249,17 +222,28 @@ impl<'m> Edit<'m> {
     }
 
     /// The fences are checked against the state before the write.
-    fn fenced(&mut self, fenced: &Fenced) -> Result<Reply, Rejection> {
-        self.check_fences(&fenced.fences, false)?;
-        match &fenced.write {
-            KvWrite::Put(put) => self.checked_put(put),
-            KvWrite::DeleteRange(delete) => Ok(Reply::DeleteRange(self.delete_range(delete))),
-            KvWrite::Txn(txn) => self.txn(txn),
-            KvWrite::DeleteData(delete) => self.delete_data(delete),
+    fn run_write(&mut self, write: &Write, removal: Removal<'_>) -> Result<Reply, Rejection> {
+        self.check_fences(&write.shared_fences, true)?;
+        self.check_fences(&write.fences, false)?;
+        match &write.op {
+            KvWrite::Put(put) => {
+                txn::check_lease(self.leases, put)?;
+                txn::check_key_exists(self.writer.snapshot(), put)?;
+                Ok(Reply::Put(self.put(put, &write.client)))
+            }
+            KvWrite::DeleteRange(delete) => {
+                Ok(Reply::DeleteRange(self.delete_range(delete, removal)))
+            }
+            KvWrite::Txn(txn) => self.txn(txn, &write.client, removal),
+            KvWrite::DeleteData(delete) => self.delete_data(delete, removal),
         }
     }
 
-    fn delete_data(&mut self, delete: &DeleteRange) -> Result<Reply, Rejection> {
+    fn delete_data(
+        &mut self,
+        delete: &DeleteRange,
+        removal: Removal<'_>,
+    ) -> Result<Reply, Rejection> {
         // What the key of a job's record contains. It is a rule of `apply`, so it never changes.
         const RECORD: &[u8] = b".once/";
         let mut is_data = true;
@@ -273,10 +257,10 @@ impl<'m> Edit<'m> {
         if !is_data {
             return Err(Rejection::NotOnlyData);
         }
-        Ok(Reply::DeleteRange(self.delete_range(delete)))
+        Ok(Reply::DeleteRange(self.delete_range(delete, removal)))
     }
 
-    fn put(&mut self, put: &Put) -> PutReply {
+    fn put(&mut self, put: &Put, client: &str) -> PutReply {
         let prev = self.writer.get(&put.key);
         // Only a transaction that deletes a key and then puts it with `ignore_value` or `ignore_lease`
         // could get here without a pair. Such transactions are refused before they are proposed.
@@ -291,11 +275,12 @@ impl<'m> Edit<'m> {
             (None, None) => LeaseId::NONE,
         };
         let reply = PutReply { prev: if put.prev_kv { prev.clone() } else { None } };
-        self.write(&put.key, value, lease, prev.clone());
+        let client = JoiningClient { address: client, ..JoiningClient::default() };
+        self.write(&put.key, value, lease, prev.clone(), client);
         reply
     }
 
-    fn delete_range(&mut self, delete: &DeleteRange) -> DeleteReply {
+    fn delete_range(&mut self, delete: &DeleteRange, removal: Removal<'_>) -> DeleteReply {
         let mut reply = DeleteReply { deleted: 0, prev: Vec::new() };
         let (mut page, mut rest) = (Vec::new(), None);
         loop {
@@ -310,7 +295,7 @@ impl<'m> Edit<'m> {
             if delete.prev_kv {
                 reply.prev.extend_from_slice(&page);
             }
-            page.drain(..).for_each(|record| self.delete(record));
+            page.drain(..).for_each(|record| self.delete(record, removal));
             let Some(next) = next else { return reply };
             let (start, _) = next.shared();
             rest = Some(match &delete.range {
@@ -321,33 +306,39 @@ impl<'m> Edit<'m> {
         }
     }
 
-    fn txn(&mut self, txn: &Txn) -> Result<Reply, Rejection> {
+    fn txn(&mut self, txn: &Txn, client: &str, removal: Removal<'_>) -> Result<Reply, Rejection> {
         let before = self.writer.snapshot();
         if self.version.number >= txn::LIMIT_SINCE && txn_limit::steps(before, txn).is_none() {
             return Ok(Reply::Busy);
         }
         let path = BranchPath::choose(before, txn);
         txn::check(&path, before, self.leases, txn)?;
-        Ok(Reply::Txn(self.run_branch(txn, &path)))
+        Ok(Reply::Txn(self.run_branch(txn, &path, client, removal)))
     }
 
-    fn run_branch(&mut self, txn: &Txn, path: &BranchPath) -> TxnReply {
+    fn run_branch(
+        &mut self,
+        txn: &Txn,
+        path: &BranchPath,
+        client: &str,
+        removal: Removal<'_>,
+    ) -> TxnReply {
         let mut nested = path.nested.iter();
         let mut responses = Vec::with_capacity(path.branch(txn).len());
         for op in path.branch(txn) {
             responses.push(match op {
                 TxnOp::Range(query) => range(self.writer.snapshot(), query),
                 TxnOp::Put(put) => {
-                    let reply = self.put(put);
+                    let reply = self.put(put, client);
                     TxnOpReply::Put { revision: self.writer.revision(), reply }
                 }
                 TxnOp::DeleteRange(delete) => {
-                    let reply = self.delete_range(delete);
+                    let reply = self.delete_range(delete, removal);
                     TxnOpReply::DeleteRange { revision: self.writer.revision(), reply }
                 }
                 TxnOp::Txn(txn) => {
                     let path = nested.next().expect("each nested transaction has a path");
-                    TxnOpReply::Txn(self.run_branch(txn, path))
+                    TxnOpReply::Txn(self.run_branch(txn, path, client, removal))
                 }
             });
         }
@@ -372,11 +363,11 @@ impl<'m> Edit<'m> {
         Ok(Reply::LeaseGranted { id, ttl_seconds })
     }
 
-    pub(super) fn revoke(&mut self, id: LeaseId) -> Result<Reply, Rejection> {
+    fn revoke(&mut self, id: LeaseId, removal: Removal<'_>) -> Result<Reply, Rejection> {
         if !self.leases.contains(id) {
             return Err(Rejection::LeaseNotFound(id));
         }
-        self.end_leases([id]);
+        self.end_leases([id], removal);
         Ok(Reply::LeaseRevoked)
     }
 
@@ -387,15 +378,19 @@ impl<'m> Edit<'m> {
         Some(lease.ttl_seconds)
     }
 
-    fn expire(&mut self, expired: &[ExpiredLease]) -> Reply {
+    fn expire(&mut self, expired: &[ExpiredLease], removal: Removal<'_>) -> Reply {
         let due = expired.iter().filter(|lease| self.leases.is_expired(lease, self.now));
         let due: Vec<LeaseId> = due.map(|lease| lease.id).collect();
-        Reply::LeaseExpired(self.end_leases(due))
+        Reply::LeaseExpired(self.end_leases(due, removal))
     }
 
     /// Ends the leases and deletes their keys, ignoring unknown ids. Returns how many ended; duplicates count
     /// once.
-    pub(super) fn end_leases(&mut self, ids: impl IntoIterator<Item = LeaseId>) -> usize {
+    pub(super) fn end_leases(
+        &mut self,
+        ids: impl IntoIterator<Item = LeaseId>,
+        removal: Removal<'_>,
+    ) -> usize {
         let mut keys = Vec::new();
         let mut ended = 0;
         for id in ids {
@@ -405,7 +400,7 @@ impl<'m> Edit<'m> {
             self.writer.batch().remove(schema::lease_key(id));
             self.effects.push(Effect::LeaseEnded { id });
             self.end_session(id);
-            keys.extend(self.end_detached_places(id));
+            keys.extend(self.end_detached_places(id, removal));
             keys.extend(lease.keys);
             ended += 1;
         }
@@ -415,18 +410,20 @@ impl<'m> Edit<'m> {
         self.writer.reserve(keys.len());
         for key in &keys {
             let record = self.writer.get(key).expect("an attached key exists");
-            self.delete(record);
+            self.delete(record, removal);
         }
         ended
     }
 
-    /// Writes a pair, and updates lease attachments and queues. The lease must exist.
+    /// Writes a pair, and updates lease attachments and queues. The lease must exist. `client` is stored if the
+    /// write creates a place.
     pub(super) fn write(
         &mut self,
         key: &[u8],
         value: &[u8],
         lease: LeaseId,
         prev: Option<Record>,
+        client: JoiningClient<'_>,
     ) -> Record {
         let attached_to = prev.as_ref().map_or(LeaseId::NONE, |prev| prev.lease());
         let created = prev.is_none();
@@ -447,7 +444,7 @@ impl<'m> Edit<'m> {
             }
         }
         if created {
-            self.join_queue(&record, shared_key);
+            self.join_queue(&record, shared_key, client);
         } else if attached_to != lease && self.places.is_place(key) {
             self.places.lease_changed(key, lease);
             self.note_ttl(queue_name(key).unwrap_or_default(), lease);
@@ -459,9 +456,9 @@ impl<'m> Edit<'m> {
     }
 
     /// Deletes an existing pair, and updates lease attachments and queues.
-    pub(super) fn delete(&mut self, record: Record) {
+    pub(super) fn delete(&mut self, record: Record, removal: Removal<'_>) {
         self.leases.detach(record.lease(), record.key());
-        let role = match self.remove_from_queue(&record) {
+        let role = match self.remove_from_queue(&record, removal) {
             _ if self.version.number < LASTING_SESSIONS_SINCE => None,
             Some(share) => Some(FormerRole::Place { shared_since: share.shared_since }),
             None => names_request(record.key(), record.lease()).then_some(FormerRole::Data),

@@ -1,4 +1,7 @@
 //! The formats of entries and stored values. Each is named by its first byte, and [`crate::encoding`] has the rest.
+//! [`stored_command`] has the forms of the command within an entry.
+
+mod stored_command;
 
 use std::collections::BTreeSet;
 

@@ -4,14 +4,14 @@
 //! effect depends on: ids are chosen, and the time is in the [`CommandEntry`]. So applying it gives the same
 //! answer on every member.
 //!
-//! The order of enum variants is part of the stored format (`src/state_machine/README.md`): append variants, never
-//! reorder them.
+//! There is one command for each meaning. Its forms in the log are private to `codec/stored_command.rs`. The types here
+//! that derive `Serialize` are parts of those forms: append variants to them, and change nothing else.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AlarmAction, AuthChange, Claim, ClusterVersion, JoinWithClaim, Principal, ReleaseHold,
+    AlarmAction, AuthChange, Claim, ClusterVersion, GivenUpHold, Note, Principal, ReleaseHold,
     SessionCommand,
 };
 use holdfast_base::types::{LeaseId, MemberId, Timestamp};
@@ -75,22 +75,33 @@ pub struct Origin {
     pub call: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A field `client` is the caller's address, for the history of locks. It is empty if that is unknown.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    Put(Put),
-    DeleteRange(DeleteRange),
-    Txn(Txn),
+    // Keys.
+    Write(Write),
     /// Makes the history before `revision` unreadable, and lets members remove it.
     Compact {
         revision: i64,
     },
-    /// `ttl_seconds` is already raised to the minimum TTL of the cluster.
+    /// If the newest revision deleted keys and is compacted, advances to a revision without changes and compacts
+    /// there. A compaction keeps the tombstones of its own revision, and a full store accepts no put that would make
+    /// another one.
+    DropTombstones,
+
+    // Leases.
     LeaseGrant {
         id: LeaseId,
+        /// Already raised to the minimum TTL of the cluster.
         ttl_seconds: i64,
+        /// Whether it is for a lock call that passed no lease. It may then use the reserve of a full store.
+        is_for_lock: bool,
     },
     LeaseRevoke {
         id: LeaseId,
+        client: String,
+        /// Whether the process that had the lease has provably ended. The history then records a crash.
+        is_crash: bool,
     },
     /// Renews each lease for its full TTL, ignoring unknown ids.
     LeaseRenew {
@@ -101,31 +112,32 @@ pub enum Command {
         term: u64,
         leases: Vec<ExpiredLease>,
     },
-    /// Has no effect but to replicate cluster time, so that a new leader continues from it.
-    Tick,
-    Enqueue(Enqueue),
-    /// Deletes `key` if its create revision is still `create_revision`.
-    Leave {
+
+    // Locks and elections.
+    Join(Join),
+    /// Withdraws the claim of a call on a key. The key is deleted with its last claim.
+    Withdraw {
         key: Bytes,
         create_revision: i64,
+        claim: Claim,
     },
     /// Deletes `key`, but only if it is a place in a queue.
     Unlock {
         key: Bytes,
+        client: String,
     },
-    /// Publishes the name and client URLs of a member.
-    PublishMember {
-        id: MemberId,
-        name: String,
-        client_urls: Vec<String>,
+    /// Deletes `key` if its create revision is still `create_revision`.
+    Leave {
+        key: Bytes,
+        create_revision: i64,
+        client: String,
     },
-    /// Changes the value of a key, if that is the leader of its election.
-    Proclaim(Proclaim),
-    /// A write that is applied only if some locks are held.
-    Fenced(Fenced),
-    Join(Join),
     /// Releases the place with this token in the queue of a lock.
     Release(Release),
+    /// Releases one named hold on a place. The key is deleted with its last claim.
+    ReleaseHold(ReleaseHold),
+    /// Changes the value of a key, if that is the leader of its election.
+    Proclaim(Proclaim),
     /// Asks the holder of a lock to release it.
     RequestRelease(RequestRelease),
     /// The holder has received the request to release its lock.
@@ -133,44 +145,50 @@ pub enum Command {
         key: Bytes,
         create_revision: i64,
     },
-    Alarm(AlarmAction),
-    /// Changes users and roles.
-    Auth(AuthChange),
-    /// Joins a queue with a claim, which the call can withdraw.
-    JoinWithClaim(JoinWithClaim),
-    /// Withdraws the claim of a call on a key. The key is deleted with its last claim.
-    Withdraw {
-        key: Bytes,
-        create_revision: i64,
-        claim: Claim,
-    },
-    /// Releases one named hold on a place. The key is deleted with its last claim.
-    ReleaseHold(ReleaseHold),
-    /// Raises the cluster version. Takes effect from the next entry on.
-    RaiseVersion(ClusterVersion),
-    /// A write that may create a place in a queue, as client-side lock recipes do, or end one.
-    WriteFrom(WriteFrom),
-    /// [`Release`] with the identity of the client.
-    ReleaseFrom(ReleaseFrom),
-    /// If the newest revision deleted keys and is compacted, advances to a revision without changes and compacts
-    /// there. A compaction keeps the tombstones of its own revision, and a full store accepts no put that would make
-    /// another one.
-    DropTombstones,
+    /// Records that the entry's user had lost these holds before it released them.
+    ReportLosses(Vec<GivenUpHold>),
     Session(SessionCommand),
-    /// A write with fences that any holder passes, also a shared one, beside its other fences.
-    FencedShared {
-        shared: Vec<Fence>,
-        write: WriteFrom,
-    },
     /// Deletes the places of these requests, if [`Command::LeaseExpire`] would end their sessions. The leases stay.
     ExpireRequests(Vec<(ExpiredLease, u64)>),
-    Note(super::Note),
-    /// [`Command::LeaseGrant`] for a lock call without a lease of its own. It may use the reserve of a full store.
-    LeaseGrantForLock {
-        id: LeaseId,
-        ttl_seconds: i64,
+
+    // The cluster.
+    /// Changes users and roles.
+    Auth(AuthChange),
+    Alarm(AlarmAction),
+    /// Publishes the name and client URLs of a member.
+    PublishMember {
+        id: MemberId,
+        name: String,
+        client_urls: Vec<String>,
     },
-    Ending(super::Ending),
+    /// Raises the cluster version. Takes effect from the next entry on.
+    RaiseVersion(ClusterVersion),
+    Note(Note),
+    /// Has no effect but to replicate cluster time, so that a new leader continues from it.
+    Tick,
+}
+
+/// Commands without fences and without a client's address.
+impl Command {
+    pub fn put(put: Put) -> Command {
+        Command::Write(Write::new(KvWrite::Put(put)))
+    }
+
+    pub fn delete(delete: DeleteRange) -> Command {
+        Command::Write(Write::new(KvWrite::DeleteRange(delete)))
+    }
+
+    pub fn txn(txn: Txn) -> Command {
+        Command::Write(Write::new(KvWrite::Txn(txn)))
+    }
+
+    pub fn grant(id: LeaseId, ttl_seconds: i64) -> Command {
+        Command::LeaseGrant { id, ttl_seconds, is_for_lock: false }
+    }
+
+    pub const fn revoke(id: LeaseId) -> Command {
+        Command::LeaseRevoke { id, client: String::new(), is_crash: false }
+    }
 }
 
 /// The cluster version of [`Command::DropTombstones`].
@@ -185,18 +203,46 @@ pub struct ExpiredLease {
     pub renewed_at_index: u64,
 }
 
-/// Joins the queue of `name` with the key `NAME/LEASE`, attached to `lease`. An existing key keeps its
-/// place. Calls propose it within [`JoinWithClaim`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Enqueue {
+/// Joins the queue of `name` with the key `NAME/LEASE`, attached to `lease`. An existing key keeps its position.
+///
+/// The log has no form for a join that lacks a field which another one requires below, so encoding it panics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Join {
     pub name: Bytes,
     pub lease: LeaseId,
     pub value: Bytes,
     /// Whether an existing key gets the new value: true for campaigns, false for locks.
     pub rewrite: bool,
+    /// The call's reference to the key, which it withdraws if it fails. Every call sets it. A full store refuses any
+    /// join without one.
+    pub claim: Option<Claim>,
+    /// The caller's address. Every call sets it. `None` keeps the address of an existing key. Requires `claim` or `owner`.
+    pub client: Option<String>,
+    /// The name that the caller chose, which may be empty. If it is set, the join has [`super::Effect::PlaceChanged`].
+    /// `None`, for etcd's callers, keeps the owner of an existing key.
+    pub owner: Option<String>,
+    /// Whether the server created the lease for this key. Requires `owner`.
+    pub owns_lease: bool,
+    /// Try-lock: returns `Busy` instead of waiting behind another key. Requires `owner`.
+    pub only_if_free: bool,
 }
 
-impl Enqueue {
+impl Join {
+    /// A join that waits, with an empty value and no optional field.
+    pub fn new(name: Bytes, lease: LeaseId) -> Join {
+        Join {
+            name,
+            lease,
+            value: Bytes::new(),
+            rewrite: false,
+            claim: None,
+            client: None,
+            owner: None,
+            owns_lease: false,
+            only_if_free: false,
+        }
+    }
+
     /// The queue key, `NAME/LEASE`.
     pub fn key(&self) -> Bytes {
         super::queue_key(&self.name, self.lease)
@@ -212,44 +258,31 @@ pub struct Proclaim {
     pub lease: LeaseId,
 }
 
-/// [`Enqueue`] with an owner, or with a lease that the server has created.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Join {
-    pub enqueue: Enqueue,
-    pub owner: String,
-    pub client: String,
-    /// Whether the lease was created for this place.
-    pub session: bool,
-    /// Try-lock: returns `Busy` instead of waiting behind another key.
-    pub only_if_free: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Release {
     pub name: Bytes,
     /// The create revision of the key.
     pub token: i64,
     /// Set if an operator or another client releases the place by force.
     pub forced: Option<Force>,
+    /// The lease of the caller's place; [`LeaseId::NONE`] if it names none.
+    pub lease: LeaseId,
+    /// The caller's address, which may be empty. Every call sets it. With `None`, the caller counts as the place's own
+    /// client, and a forced release is recorded without a [`super::Releaser`].
+    pub client: Option<String>,
+}
+
+impl Release {
+    /// A release by the place's own client.
+    pub fn new(name: Bytes, token: i64) -> Release {
+        Release { name, token, forced: None, lease: LeaseId::NONE, client: None }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Force {
     pub by: String,
     pub reason: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReleaseFrom {
-    pub release: Release,
-    /// The lease of the caller's place; [`LeaseId::NONE`] if it names none.
-    pub lease: LeaseId,
-    /// The caller's address.
-    pub client: String,
-}
-
-impl ReleaseFrom {
-    pub const SINCE: u32 = 1;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -261,23 +294,28 @@ pub struct RequestRelease {
     pub reason: String,
 }
 
-/// A write that is refused unless every fence holds. The check and the write are atomic.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fenced {
+/// A put, delete or transaction. It is refused unless every fence holds. The check and the write are atomic.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Write {
+    pub op: KvWrite,
+    /// Fences that only an exclusive holder passes.
     pub fences: Vec<Fence>,
-    pub write: KvWrite,
-}
-
-/// A write with the address of its client, which is stored if the write creates or ends a place in a queue.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WriteFrom {
+    /// Fences that any holder passes, also a shared one.
+    pub shared_fences: Vec<Fence>,
+    /// The caller's address, which is stored if the write creates or ends a place in a queue. It may be empty.
     pub client: String,
-    /// Its list of fences may be empty.
-    pub write: Fenced,
 }
 
-impl WriteFrom {
-    pub const SINCE: u32 = 1;
+impl Write {
+    /// A write without fences and without an address.
+    pub fn new(op: KvWrite) -> Write {
+        Write { op, fences: Vec::new(), shared_fences: Vec::new(), client: String::new() }
+    }
+
+    /// The fences of both kinds.
+    pub fn all_fences(&self) -> impl Iterator<Item = &Fence> {
+        self.shared_fences.iter().chain(&self.fences)
+    }
 }
 
 /// Holds while `token` is the create revision of the key that holds lock `name`.
@@ -294,16 +332,6 @@ pub enum KvWrite {
     Txn(Txn),
     /// A delete that is refused if its range has a place in a queue, or a record of `once`.
     DeleteData(DeleteRange),
-}
-
-impl KvWrite {
-    /// The first cluster version in which it may be proposed.
-    pub fn since(&self) -> u32 {
-        match self {
-            KvWrite::Put(_) | KvWrite::DeleteRange(_) | KvWrite::Txn(_) => 0,
-            KvWrite::DeleteData(_) => 6,
-        }
-    }
 }
 
 #[cfg(test)]

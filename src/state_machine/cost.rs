@@ -14,8 +14,8 @@ use std::ops::{Add, Deref};
 use std::sync::Arc;
 
 use super::{
-    Auth, Command, Ending, EndingCall, Fenced, Join, KvWrite, Machine, Principal, RequestRelease,
-    SessionAction, SessionCommand, WriteFrom,
+    Auth, Command, KvWrite, Machine, Principal, RequestRelease, SessionAction, SessionCommand,
+    Write,
 };
 use holdfast_base::encoding;
 use holdfast_base::types::LeaseId;
@@ -104,29 +104,12 @@ struct Estimate<'a, S> {
 impl<S: CostSource> Estimate<'_, S> {
     fn command(&self, command: &Command) -> Cost {
         match command {
-            Command::Put(put) => self.put(put),
-            Command::DeleteRange(delete) => self.delete(delete),
-            Command::Txn(txn) => self.txn(txn),
-            Command::Fenced(write) | Command::WriteFrom(WriteFrom { write, .. }) => {
-                self.fenced(write)
-            }
-            Command::FencedShared { shared, write } => {
-                self.checks(shared.len()) + self.fenced(&write.write)
-            }
-            Command::Enqueue(enqueue) | Command::Join(Join { enqueue, .. }) => {
-                self.attachment(enqueue.lease)
-            }
-            Command::JoinWithClaim(join) => self.attachment(join.enqueue().lease),
-            Command::LeaseRevoke { id }
-            | Command::Ending(Ending::Call {
-                call: EndingCall::LeaseRevoke { id } | EndingCall::Crash { id },
-                ..
-            }) => self.end_of(*id),
+            Command::Write(write) => self.write(write),
+            Command::Join(join) => self.attachment(join.lease),
+            Command::LeaseRevoke { id, .. } => self.end_of(*id),
             Command::Session(command) => self.session(command),
             Command::RequestRelease(request) => self.request_release(request),
-            Command::Ending(Ending::GivenUp(holds)) => {
-                Cost::steps(holds.len() as u64 * STEPS_PER_WRITE)
-            }
+            Command::ReportLosses(holds) => Cost::steps(holds.len() as u64 * STEPS_PER_WRITE),
             Command::Auth(change) => {
                 let auth = self.state.auth();
                 Cost {
@@ -140,13 +123,10 @@ impl<S: CostSource> Estimate<'_, S> {
             | Command::Leave { .. }
             | Command::Unlock { .. }
             | Command::Release(_)
-            | Command::ReleaseFrom(_)
             | Command::ReleaseHold(_)
             | Command::Withdraw { .. }
             | Command::AckReleaseRequest { .. }
-            | Command::Ending(Ending::Call { .. })
             | Command::LeaseGrant { .. }
-            | Command::LeaseGrantForLock { .. }
             | Command::Note(_)
             | Command::Alarm(_)
             | Command::Compact { .. } => Cost::default(),
@@ -175,18 +155,17 @@ impl<S: CostSource> Estimate<'_, S> {
             SessionAction::Open { .. }
             | SessionAction::Attach { .. }
             | SessionAction::Leave { .. }
-            | SessionAction::RememberLogin { .. }
-            | SessionAction::RememberLoginAt { .. } => Cost::default(),
+            | SessionAction::RememberLogin { .. } => Cost::default(),
         }
     }
 
-    fn fenced(&self, fenced: &Fenced) -> Cost {
-        let write = match &fenced.write {
+    fn write(&self, write: &Write) -> Cost {
+        let op = match &write.op {
             KvWrite::Put(put) => self.put(put),
             KvWrite::DeleteRange(delete) | KvWrite::DeleteData(delete) => self.delete(delete),
             KvWrite::Txn(txn) => self.txn(txn),
         };
-        self.checks(fenced.fences.len()) + write
+        self.checks(write.all_fences().count()) + op
     }
 
     fn put(&self, put: &Put) -> Cost {

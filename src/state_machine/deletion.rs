@@ -8,8 +8,8 @@ use std::convert::Infallible;
 use std::io;
 
 use crate::{
-    Command, CommandEntry, Ending, EndingCall, Fault, KvWrite, Machine, Outcome, Position,
-    SessionAction, SessionCommand, WriteFrom,
+    Command, CommandEntry, Fault, KvWrite, Machine, Outcome, Position, SessionAction,
+    SessionCommand,
 };
 use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_mvcc::txn::BranchPath;
@@ -43,31 +43,48 @@ impl Command {
     ) -> Vec<BulkDelete<'a>> {
         let mut found = Vec::new();
         match self {
-            Command::DeleteRange(delete) => add_range(&delete.range, &mut found),
-            Command::Txn(txn) => add_ranges_of(txn, &mut found),
-            Command::Fenced(fenced)
-            | Command::WriteFrom(WriteFrom { write: fenced, .. })
-            | Command::FencedShared { write: WriteFrom { write: fenced, .. }, .. } => {
-                match &fenced.write {
-                    KvWrite::Put(_) => {}
-                    KvWrite::DeleteRange(delete) | KvWrite::DeleteData(delete) => {
-                        add_range(&delete.range, &mut found)
-                    }
-                    KvWrite::Txn(txn) => add_ranges_of(txn, &mut found),
+            Command::Write(write) => match &write.op {
+                KvWrite::Put(_) => {}
+                KvWrite::DeleteRange(delete) | KvWrite::DeleteData(delete) => {
+                    add_range(&delete.range, &mut found)
                 }
-            }
-            Command::LeaseRevoke { id: lease }
-            | Command::Ending(Ending::Call {
-                call: EndingCall::LeaseRevoke { id: lease } | EndingCall::Crash { id: lease },
-                ..
-            })
-            | Command::Session(SessionCommand { lease, action: SessionAction::Close, .. }) => {
-                found.push(BulkDelete::Lease(*lease));
-            }
+                KvWrite::Txn(txn) => add_ranges_of(txn, &mut found),
+            },
+            Command::LeaseRevoke { id, .. } => found.push(BulkDelete::Lease(*id)),
             Command::LeaseExpire { leases, .. } => {
                 found.extend(leases.iter().map(|it| BulkDelete::Lease(it.id)));
             }
-            _ => {}
+            Command::Session(SessionCommand { lease, action, .. }) => match action {
+                SessionAction::Close => found.push(BulkDelete::Lease(*lease)),
+                SessionAction::Open { .. }
+                | SessionAction::Attach { .. }
+                | SessionAction::Enter(_)
+                | SessionAction::Leave { .. }
+                | SessionAction::Relax(_)
+                | SessionAction::Detach
+                | SessionAction::RememberLogin { .. } => {}
+            },
+            Command::Compact { .. }
+            | Command::DropTombstones
+            | Command::LeaseGrant { .. }
+            | Command::LeaseRenew { .. }
+            | Command::Join(_)
+            | Command::Withdraw { .. }
+            | Command::Unlock { .. }
+            | Command::Leave { .. }
+            | Command::Release(_)
+            | Command::ReleaseHold(_)
+            | Command::Proclaim(_)
+            | Command::RequestRelease(_)
+            | Command::AckReleaseRequest { .. }
+            | Command::ReportLosses(_)
+            | Command::ExpireRequests(_)
+            | Command::Auth(_)
+            | Command::Alarm(_)
+            | Command::PublishMember { .. }
+            | Command::RaiseVersion(_)
+            | Command::Note(_)
+            | Command::Tick => {}
         }
         found
     }
@@ -206,7 +223,7 @@ mod tests {
 
     fn puts(prefix: &str, lease: i64) -> impl Iterator<Item = Command> {
         (0..600)
-            .map(move |number| Command::Put(put_on(&format!("{prefix}{number:050}"), "v", lease)))
+            .map(move |number| Command::put(put_on(&format!("{prefix}{number:050}"), "v", lease)))
     }
 
     #[test]
@@ -218,13 +235,13 @@ mod tests {
             let (range, target) = (KeyRange::One("b".into()), CompareTarget::Version(1));
             vec![Compare { range, result: CompareResult::Equal, target }]
         };
-        let if_present = Command::Txn(txn(exists(), deletes(), Vec::new()));
-        let if_absent = Command::Txn(txn(exists(), Vec::new(), deletes()));
+        let if_present = Command::txn(txn(exists(), deletes(), Vec::new()));
+        let if_absent = Command::txn(txn(exists(), Vec::new(), deletes()));
         let delete_all = |member: &Member| {
             [&if_present, &if_absent].map(|it| member.machine.would_delete([it].into_iter(), 600))
         };
         assert_eq!(delete_all(&member), [false, true]);
-        member.ok(Command::Put(put("b", "v")));
+        member.ok(Command::put(put("b", "v")));
         assert_eq!(delete_all(&member), [true, false]);
         assert!(!member.machine.would_delete([&if_present].into_iter(), 601));
     }
@@ -234,10 +251,10 @@ mod tests {
         let mixed =
             vec![TxnOp::DeleteRange(delete(KeyRange::prefix(b"a"))), TxnOp::Put(put("c", "1"))];
         let ends = [
-            Command::Txn(txn(Vec::new(), mixed, Vec::new())),
-            Command::Put(put("c", "2")),
-            Command::LeaseRevoke { id: LeaseId(1) },
-            Command::Put(put("c", "3")),
+            Command::txn(txn(Vec::new(), mixed, Vec::new())),
+            Command::put(put("c", "2")),
+            Command::revoke(LeaseId(1)),
+            Command::put(put("c", "3")),
         ];
         let commands =
             [grant(1, 60)].into_iter().chain(puts("a", 0)).chain(puts("b", 1)).chain(ends);
@@ -272,8 +289,7 @@ mod tests {
                 .chain(puts("b", 0).take(count))
                 .for_each(|it| _ = member.ok(it));
             for range in [KeyRange::prefix(b"a"), everything()] {
-                let outcome =
-                    member.apply(Command::DeleteRange(DeleteRange { range, prev_kv: true }));
+                let outcome = member.apply(Command::delete(DeleteRange { range, prev_kv: true }));
                 let Ok(Reply::DeleteRange(reply)) = outcome.reply else { panic!("another reply") };
                 assert_eq!((reply.deleted, reply.prev.len()), (count as i64, count));
                 assert!(reply.prev.is_sorted_by(|a, b| a.key() < b.key()));
@@ -293,11 +309,11 @@ mod tests {
         let all_bytes = member.machine.deletion_bytes();
         let twice = || vec![TxnOp::DeleteRange(delete(everything())); 2];
         for (command, bytes) in [
-            (Command::DeleteRange(delete(KeyRange::prefix(b"a"))), short_bytes),
-            (Command::DeleteRange(delete(KeyRange::prefix(b"c"))), 0),
-            (Command::LeaseRevoke { id: LeaseId(1) }, all_bytes - short_bytes),
-            (Command::Txn(txn(Vec::new(), twice(), Vec::new())), all_bytes),
-            (Command::Txn(txn(Vec::new(), Vec::new(), twice())), 0),
+            (Command::delete(delete(KeyRange::prefix(b"a"))), short_bytes),
+            (Command::delete(delete(KeyRange::prefix(b"c"))), 0),
+            (Command::revoke(LeaseId(1)), all_bytes - short_bytes),
+            (Command::txn(txn(Vec::new(), twice(), Vec::new())), all_bytes),
+            (Command::txn(txn(Vec::new(), Vec::new(), twice())), 0),
         ] {
             assert_eq!(
                 member.machine.deletion_bytes_of(&command.bulk_deletes()),
@@ -322,7 +338,7 @@ mod tests {
         assert_eq!(member.machine.deletion_bytes(), 600 * deletion_bytes(&first));
         member.restart();
         assert_eq!(member.machine.deletion_bytes(), 600 * deletion_bytes(&first));
-        member.ok(Command::DeleteRange(delete(everything())));
+        member.ok(Command::delete(delete(everything())));
         assert_eq!(member.machine.deletion_bytes(), 0);
         member.restart();
         let tombstone = member.machine.history.tombstone_of(&first).unwrap();

@@ -55,9 +55,9 @@ impl CommandEntry {
             let chain: Chain<_> = (at.0.to_le_bytes(), count, origin, principal, commands);
             return Some(encoding::encode_exactly(FORMAT_OF_CHAIN, &chain));
         };
-        let actions = commands.iter().map(|command| match command {
-            Command::Session(it) if (it.lease, it.epoch) == (lease, epoch) => Some(&it.action),
-            _ => None,
+        let actions = commands.iter().map(|command| {
+            let Command::Session(it) = command else { return None };
+            ((it.lease, it.epoch) == (lease, epoch)).then_some(&it.action)
         });
         let actions = actions.collect::<Option<_>>()?;
         let series: Series<_> =

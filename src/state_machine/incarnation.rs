@@ -52,12 +52,9 @@ impl CommandEntry {
         if encoded.len() > MAX_ENTRY_BYTES {
             return None;
         }
-        match CommandEntry::decode(0, encoded).ok()?.command {
-            Command::PublishMember { id: RESERVED_MEMBER, name, .. } => {
-                Incarnation::from_hex(&name)
-            }
-            _ => None,
-        }
+        let command = CommandEntry::decode(0, encoded).ok()?.command;
+        let Command::PublishMember { id: RESERVED_MEMBER, name, .. } = command else { return None };
+        Incarnation::from_hex(&name)
     }
 }
 

@@ -76,8 +76,8 @@ mod tests {
         let mut change = |member: &mut Member| {
             let key = random.below(8_000).to_string();
             member.apply(match random.below(8) {
-                0 => Command::DeleteRange(delete(one(&key))),
-                draw => Command::Put(put_on(&key, "", if draw == 1 { 2 } else { 1 })),
+                0 => Command::delete(delete(one(&key))),
+                draw => Command::put(put_on(&key, "", if draw == 1 { 2 } else { 1 })),
             });
         };
         member.ok(grant(1, 60));

@@ -67,18 +67,17 @@ pub use incarnation::stored_incarnation;
 pub use lease::{Lease, LeaseTable, OWNERS_SINCE};
 pub use lease_keys::LeaseKeys;
 pub use locks::{
-    Candidacy, Claim, ENDINGS_SINCE, End, Ender, Ending, EndingCall, Enter, ForcedRelease,
-    GiveUpCause, GivenUpHold, HISTORY_SINCE, HeldPlace, JoinKind, JoinWithClaim,
-    LASTING_SESSIONS_SINCE, LockTtl, MAX_SESSION_PLACES, OWNED_LEASES_SINCE, PackedPlace, PastJob,
-    PastPlace, PlaceChange, PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax,
-    ReleaseHold, ReleaseRequest, Releaser, RequestStanding, RequestState, RequestSummary,
-    SESSIONS_SINCE, Session, SessionAction, SessionCommand, SessionRejection, Share, Taker, Want,
-    has_rw_mutex_before, names_lease, names_request, queue_key, queue_name, queue_range,
-    rw_mutex_of,
+    Candidacy, Claim, ENDINGS_SINCE, End, EndedBy, Enter, ForcedRelease, GiveUpCause, GivenUpHold,
+    HISTORY_SINCE, HeldPlace, LASTING_SESSIONS_SINCE, LockTtl, MAX_SESSION_PLACES,
+    OWNED_LEASES_SINCE, PackedPlace, PastJob, PastPlace, PlaceChange, PlaceInfo, PlaceRole,
+    QueueKey, QueueSize, Registration, Relax, ReleaseHold, ReleaseRequest, Releaser, Removal,
+    RemovalCause, RequestStanding, RequestState, RequestSummary, SESSIONS_SINCE, Session,
+    SessionAction, SessionCommand, SessionRejection, Share, Want, has_rw_mutex_before, names_lease,
+    names_request, queue_key, queue_name, queue_range, rw_mutex_of,
 };
 pub use notes::{NOTES_SINCE, Note};
 pub use outcome::*;
-pub use properties::Operation;
+pub use properties::{KeyCreator, Operation};
 pub use restoration::{BLIND_BUMP_REVISION, Restoration, TokenDigits};
 pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase, without_history};
 pub use state::{Machine, Position, PublishedMember};

@@ -1,13 +1,12 @@
 //! The properties of each command that do not depend on the state, in one table.
 //!
-//! A new command needs a row here, its effect in `apply.rs`, its permission in `auth/rights.rs` and its cost in
-//! `cost.rs`. The compiler enforces all four.
+//! No match on all commands has a wildcard, so the compiler lists what a new one must decide: its row here, its stored form,
+//! its effect, its permission and its cost. Code in other crates asks this table instead of listing commands.
 
 use super::alarm::ROW_BYTES;
-use super::{
-    ACCOUNTS_SINCE, AlarmAction, AlarmKind, AuthChange, Command, ENDINGS_SINCE, Ending, Enqueue,
-    Fenced, Join, KvWrite, Proclaim, ReleaseFrom, SESSIONS_SINCE, SessionAction, WriteFrom,
-};
+use super::reserve::ONCE_VALUE;
+use super::{Command, Enter, Join, KvWrite, Proclaim, SessionAction, SessionCommand, Write};
+use holdfast_base::types::LeaseId;
 use holdfast_mvcc::{Put, RECORD_OVERHEAD_BYTES, Txn, TxnOp};
 
 /// The operation of etcd that a command corresponds to. etcd's lock and election services use transactions.
@@ -23,20 +22,24 @@ pub enum Operation {
     Auth,
 }
 
+/// A command that can create keys, and so take a lock.
+#[derive(Debug, Clone, Copy)]
+pub enum KeyCreator<'a> {
+    Write(&'a Write),
+    Join(&'a Join),
+    Enter { lease: LeaseId, epoch: u64, enter: &'a Enter },
+}
+
 #[derive(Default)]
-struct Properties {
-    since: u32,
+struct Properties<'a> {
     operation: Option<Operation>,
     changes_data: bool,
     growth_bytes: u64,
+    may_use_reserve: bool,
+    key_creator: Option<KeyCreator<'a>>,
 }
 
 impl Command {
-    /// The first cluster version in which the command may be proposed. Earlier releases cannot read it.
-    pub fn since(&self) -> u32 {
-        self.properties().since
-    }
-
     /// `None` if etcd has no such entry.
     pub fn operation(&self) -> Option<Operation> {
         self.properties().operation
@@ -55,127 +58,101 @@ impl Command {
         self.properties().growth_bytes
     }
 
-    fn properties(&self) -> Properties {
-        let internal = Properties::default();
-        let admin = |operation| Properties { operation: Some(operation), ..internal };
-        let write = |operation, growth_bytes| Properties {
-            changes_data: true,
-            growth_bytes,
-            ..admin(operation)
-        };
+    /// Whether the command is a step in taking a lock, or in leading an election.
+    pub fn may_use_reserve(&self) -> bool {
+        self.properties().may_use_reserve
+    }
+
+    /// `None` if the command never creates a key.
+    pub fn key_creator(&self) -> Option<KeyCreator<'_>> {
+        self.properties().key_creator
+    }
+
+    fn properties(&self) -> Properties<'_> {
         match self {
-            Command::Put(put) => write(Operation::Put, put_growth(put)),
-            Command::DeleteRange(_) => write(Operation::DeleteRange, 0),
-            Command::Txn(txn) => write(Operation::Txn, txn_growth(txn)),
-            Command::Fenced(fenced) => Properties {
-                since: fenced.write.since(),
-                ..write(Operation::Txn, fenced_growth(fenced))
-            },
-            Command::WriteFrom(from) => {
-                let operation = match &from.write.write {
-                    _ if !from.write.fences.is_empty() => Operation::Txn,
-                    KvWrite::Put(_) => Operation::Put,
-                    KvWrite::DeleteRange(_) | KvWrite::DeleteData(_) => Operation::DeleteRange,
-                    KvWrite::Txn(_) => Operation::Txn,
+            Command::Write(write) => {
+                let (operation, growth_bytes) = match &write.op {
+                    KvWrite::Put(put) => (Operation::Put, put_growth(put)),
+                    KvWrite::DeleteRange(_) | KvWrite::DeleteData(_) => (Operation::DeleteRange, 0),
+                    KvWrite::Txn(txn) => (Operation::Txn, txn_growth(txn)),
                 };
+                // In etcd, only a transaction can check a fence.
+                let is_fenced = write.all_fences().next().is_some();
                 Properties {
-                    since: WriteFrom::SINCE.max(from.write.write.since()),
-                    ..write(operation, fenced_growth(&from.write))
+                    key_creator: Some(KeyCreator::Write(write)),
+                    ..change(if is_fenced { Operation::Txn } else { operation }, growth_bytes)
                 }
             }
-            Command::FencedShared { write: from, .. } => Properties {
-                since: SESSIONS_SINCE.max(from.write.write.since()),
-                ..write(Operation::Txn, fenced_growth(&from.write))
+            Command::Compact { .. } => change(Operation::Compaction, 0),
+            Command::LeaseGrant { is_for_lock, .. } => Properties {
+                may_use_reserve: *is_for_lock,
+                ..change(Operation::LeaseGrant, ROW_BYTES)
             },
-            Command::Session(command) => {
-                let properties = match &command.action {
-                    SessionAction::Open { .. } => write(Operation::LeaseGrant, 2 * ROW_BYTES),
-                    SessionAction::Attach { .. } | SessionAction::Detach => internal,
-                    SessionAction::RememberLogin { .. } => {
-                        return Properties { since: super::LASTING_SESSIONS_SINCE, ..internal };
-                    }
-                    SessionAction::RememberLoginAt { .. } => {
-                        return Properties { since: ACCOUNTS_SINCE, ..internal };
-                    }
-                    SessionAction::Enter(enter) => {
-                        let wants = enter.wants.iter();
-                        let growth =
-                            wants.map(|it| request_growth(&it.name, &it.value) + ROW_BYTES);
-                        write(Operation::Txn, growth.sum())
-                    }
-                    SessionAction::Relax(relax) => {
-                        write(Operation::Txn, request_growth(&relax.name, &[]))
-                    }
-                    SessionAction::Leave { .. } => write(Operation::Txn, 0),
-                    SessionAction::Close => write(Operation::LeaseRevoke, 0),
-                };
-                Properties { since: SESSIONS_SINCE, ..properties }
-            }
-            Command::ExpireRequests(_) => {
-                Properties { since: SESSIONS_SINCE, ..write(Operation::Txn, 0) }
-            }
-            Command::Note(_) => Properties { since: super::NOTES_SINCE, ..internal },
-            Command::Ending(Ending::Call { call, .. }) => {
-                Properties { since: call.since(), ..call.without_client().properties() }
-            }
-            Command::Ending(Ending::GivenUp(_)) => Properties { since: ENDINGS_SINCE, ..internal },
-            Command::Compact { .. } => write(Operation::Compaction, 0),
-            Command::DropTombstones => {
-                Properties { since: super::DROP_TOMBSTONES_SINCE, changes_data: true, ..internal }
-            }
-            Command::LeaseGrant { .. } => write(Operation::LeaseGrant, ROW_BYTES),
-            Command::LeaseGrantForLock { .. } => {
-                Properties { since: super::OWNERS_SINCE, ..write(Operation::LeaseGrant, ROW_BYTES) }
-            }
             Command::LeaseRevoke { .. } | Command::LeaseExpire { .. } => {
-                write(Operation::LeaseRevoke, 0)
+                change(Operation::LeaseRevoke, 0)
             }
-            Command::Enqueue(enqueue) | Command::Join(Join { enqueue, .. }) => {
-                write(Operation::Txn, place_growth(enqueue))
-            }
-            Command::JoinWithClaim(join) => write(Operation::Txn, place_growth(join.enqueue())),
-            Command::Proclaim(Proclaim { key, value, .. }) => {
-                write(Operation::Txn, pair_growth(key.len(), value.len()))
-            }
-            Command::Leave { .. }
+            Command::Join(join) => Properties {
+                may_use_reserve: join.claim.is_some(),
+                key_creator: Some(KeyCreator::Join(join)),
+                ..change(Operation::Txn, place_growth(join))
+            },
+            Command::Proclaim(Proclaim { key, value, .. }) => Properties {
+                may_use_reserve: true,
+                ..change(Operation::Txn, pair_growth(key.len(), value.len()))
+            },
+            Command::Withdraw { .. }
             | Command::Unlock { .. }
+            | Command::Leave { .. }
             | Command::Release(_)
             | Command::ReleaseHold(_)
-            | Command::Withdraw { .. } => write(Operation::Txn, 0),
-            Command::ReleaseFrom(_) => {
-                Properties { since: ReleaseFrom::SINCE, ..write(Operation::Txn, 0) }
+            | Command::ExpireRequests(_) => change(Operation::Txn, 0),
+            Command::Session(command) => session_properties(command),
+            Command::DropTombstones | Command::RequestRelease(_) => {
+                Properties { changes_data: true, ..Properties::default() }
             }
-            Command::RequestRelease(_) => Properties { changes_data: true, ..internal },
-            Command::Auth(
-                AuthChange::UserRotatePassword { .. }
-                | AuthChange::UserEndOldPassword { .. }
-                | AuthChange::AuthenticateWithOldPassword { .. }
-                | AuthChange::UserAllowBackups { .. },
-            ) => Properties { since: ACCOUNTS_SINCE, ..admin(Operation::Auth) },
-            Command::Auth(_) => admin(Operation::Auth),
-            Command::Alarm(AlarmAction::BeginDigest) => admin(Operation::Alarm),
-            Command::Alarm(AlarmAction::Raise(alarm) | AlarmAction::Clear(alarm)) => {
-                match alarm.kind {
-                    AlarmKind::NoSpace | AlarmKind::Corrupt => admin(Operation::Alarm),
-                    AlarmKind::Diverged => Properties { since: 1, ..admin(Operation::Alarm) },
-                }
-            }
+            Command::Auth(_) => administration(Operation::Auth),
+            Command::Alarm(_) => administration(Operation::Alarm),
             Command::LeaseRenew { .. }
-            | Command::Tick
+            | Command::AckReleaseRequest { .. }
+            | Command::ReportLosses(_)
             | Command::PublishMember { .. }
-            | Command::AckReleaseRequest { .. } => internal,
-            // `Node::check_version` makes an exception: the leader proposes it after asking all members.
-            Command::RaiseVersion(_) => Properties { since: 1, ..internal },
+            | Command::RaiseVersion(_)
+            | Command::Note(_)
+            | Command::Tick => Properties::default(),
         }
     }
 }
 
-fn fenced_growth(fenced: &Fenced) -> u64 {
-    match &fenced.write {
-        KvWrite::Put(put) => put_growth(put),
-        KvWrite::DeleteRange(_) | KvWrite::DeleteData(_) => 0,
-        KvWrite::Txn(txn) => txn_growth(txn),
+fn session_properties(command: &SessionCommand) -> Properties<'_> {
+    let &SessionCommand { lease, epoch, ref action } = command;
+    match action {
+        SessionAction::Open { .. } => {
+            Properties { may_use_reserve: true, ..change(Operation::LeaseGrant, 2 * ROW_BYTES) }
+        }
+        SessionAction::Enter(enter) => {
+            let growth =
+                enter.wants.iter().map(|it| request_growth(&it.name, &it.value) + ROW_BYTES);
+            Properties {
+                may_use_reserve: enter.wants.iter().all(|it| it.value != ONCE_VALUE),
+                key_creator: Some(KeyCreator::Enter { lease, epoch, enter }),
+                ..change(Operation::Txn, growth.sum())
+            }
+        }
+        SessionAction::Relax(relax) => change(Operation::Txn, request_growth(&relax.name, &[])),
+        SessionAction::Leave { .. } => change(Operation::Txn, 0),
+        SessionAction::Close => change(Operation::LeaseRevoke, 0),
+        SessionAction::Attach { .. }
+        | SessionAction::Detach
+        | SessionAction::RememberLogin { .. } => Properties::default(),
     }
+}
+
+fn administration(operation: Operation) -> Properties<'static> {
+    Properties { operation: Some(operation), ..Properties::default() }
+}
+
+fn change(operation: Operation, growth_bytes: u64) -> Properties<'static> {
+    Properties { changes_data: true, growth_bytes, ..administration(operation) }
 }
 
 fn pair_growth(key_bytes: usize, value_bytes: usize) -> u64 {
@@ -205,24 +182,23 @@ fn request_growth(name: &[u8], value: &[u8]) -> u64 {
     pair_growth(name.len() + LEASE_AND_ID_BYTES, value.len())
 }
 
-fn place_growth(enqueue: &Enqueue) -> u64 {
+fn place_growth(join: &Join) -> u64 {
     const HEX_DIGITS: usize = 17;
     // `ROW_BYTES` accounts for the `PlaceInfo`.
-    pair_growth(enqueue.name.len() + HEX_DIGITS, enqueue.value.len()) + ROW_BYTES
+    pair_growth(join.name.len() + HEX_DIGITS, join.value.len()) + ROW_BYTES
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::{delete, one, put, txn};
-    use holdfast_base::types::LeaseId;
 
     #[test]
     fn a_transaction_grows_by_its_larger_branch_at_any_depth() {
         let put = |value: &str| TxnOp::Put(put("k", value));
         let nested = |ops: Vec<TxnOp>| TxnOp::Txn(txn(vec![], ops, vec![]));
         let growth = |success: Vec<TxnOp>, failure: Vec<TxnOp>| {
-            Command::Txn(txn(vec![], success, failure)).growth_bytes()
+            Command::txn(txn(vec![], success, failure)).growth_bytes()
         };
         let deleted = || TxnOp::DeleteRange(delete(one("k")));
         let overhead_per_record = RECORD_OVERHEAD_BYTES + 2;
@@ -232,6 +208,6 @@ mod tests {
             growth(vec![nested(vec![put("v"), put("v")])], vec![put("v")]),
             2 * overhead_per_record
         );
-        assert_eq!(Command::LeaseRevoke { id: LeaseId(1) }.growth_bytes(), 0);
+        assert_eq!(Command::revoke(LeaseId(1)).growth_bytes(), 0);
     }
 }

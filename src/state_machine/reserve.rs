@@ -19,9 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::alarm::{Alarms, ROW_BYTES};
 use super::apply::Edit;
-use super::{
-    ClusterVersion, Command, Fault, Machine, OWNERS_SINCE, Pair, SessionAction, codec, schema,
-};
+use super::{ClusterVersion, Command, Fault, Machine, OWNERS_SINCE, Pair, codec, schema};
 use holdfast_base::encoding;
 use holdfast_mvcc::{Record, record_bytes};
 use holdfast_sled_store::Batch;
@@ -38,7 +36,7 @@ const KEPT_BYTES: u64 = PART_BYTES / 4;
 const RUN_BYTES: u64 = PART_BYTES / 32;
 /// The value of a place whose job runs once. Such a job cannot start without writing its record. Without the lock, its
 /// client waits for the end of the alarm; with it, the client would give up after a minute.
-const ONCE_VALUE: &[u8] = b"holdfast:once";
+pub(super) const ONCE_VALUE: &[u8] = b"holdfast:once";
 
 #[derive(Debug, Default)]
 pub(super) struct Reserve {
@@ -156,23 +154,6 @@ impl Reserve {
 
     pub fn pairs(&self) -> impl Iterator<Item = Pair> {
         self.by_user.iter().map(|(user, charge)| (schema::reserve_key(user), charge.encode()))
-    }
-}
-
-impl Command {
-    /// Whether the command is a step in taking a lock, or in leading an election.
-    pub fn may_use_reserve(&self) -> bool {
-        match self {
-            Command::Session(command) => match &command.action {
-                SessionAction::Open { .. } => true,
-                SessionAction::Enter(enter) => enter.wants.iter().all(|it| it.value != ONCE_VALUE),
-                _ => false,
-            },
-            Command::LeaseGrantForLock { .. }
-            | Command::JoinWithClaim(_)
-            | Command::Proclaim(_) => true,
-            _ => false,
-        }
     }
 }
 

@@ -26,9 +26,9 @@
 //! | | | a series of a session's commands with one envelope (`group.rs`) |
 //! | 4 | 0.5.0 | a user's old password, and its right to make backups (`auth/user.rs`); sessions remember the age of their login |
 //! | | | leases have users (`lease.rs`), and other users cannot use a session without a place (`auth/rights.rs`) |
-//! | | | a full store grants locks from a reserve (`reserve.rs`); the command `LeaseGrantForLock` |
+//! | | | a full store grants locks from a reserve (`reserve.rs`); the form `LeaseGrantForLock` |
 //! | | | the largest user makes room in the history of locks |
-//! | 5 | 0.7.0 | the command `Ending`; the history of locks names who has ended a place (`locks/endings.rs`) |
+//! | 5 | 0.7.0 | the form `Ending` (`codec/stored_command.rs`); the history of locks names who has ended a place (`locks/endings.rs`) |
 //! | | | it records a request that still waits for one of its names as a waiter for all |
 //! | 6 | 0.9.0 | `apply` limits the work of a transaction (`txn_limit.rs`), and the size of the list of forced releases |
 //! | | | the write `DeleteData`; a session cannot enter beside etcd's `RWMutex` (`locks/rw_mutex.rs`) |

@@ -42,15 +42,15 @@ fn value(random: &mut StdRng) -> String {
 
 fn command(random: &mut StdRng) -> Command {
     match random.random_range(0..10) {
-        0 => Command::DeleteRange(DeleteRange { range: range(random), prev_kv: false }),
-        1 | 2 => Command::DeleteRange(DeleteRange { range: one(&key(random)), prev_kv: false }),
+        0 => Command::delete(DeleteRange { range: range(random), prev_kv: false }),
+        1 | 2 => Command::delete(DeleteRange { range: one(&key(random)), prev_kv: false }),
         3 | 4 => {
             let keys: BTreeSet<String> =
                 (0..random.random_range(2..6)).map(|_| key(random)).collect();
             let success = keys.iter().map(|key| TxnOp::Put(put_op(key, &value(random)))).collect();
-            Command::Txn(Txn { compares: vec![], success, failure: vec![] })
+            Command::txn(Txn { compares: vec![], success, failure: vec![] })
         }
-        _ => Command::Put(put_op(&key(random), &value(random))),
+        _ => Command::put(put_op(&key(random), &value(random))),
     }
 }
 

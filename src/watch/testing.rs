@@ -58,13 +58,13 @@ impl Fixture {
     }
 
     pub fn delete(&mut self, range: KeyRange) -> i64 {
-        self.run(Command::DeleteRange(DeleteRange { range, prev_kv: false }))
+        self.run(Command::delete(DeleteRange { range, prev_kv: false }))
     }
 
     /// Writes all pairs in one revision.
     pub fn put_all(&mut self, pairs: &[(&str, &str)]) -> i64 {
         let success = pairs.iter().map(|(key, value)| TxnOp::Put(put_op(key, value))).collect();
-        self.run(Command::Txn(Txn { compares: vec![], success, failure: vec![] }))
+        self.run(Command::txn(Txn { compares: vec![], success, failure: vec![] }))
     }
 
     pub fn compact(&mut self, revision: i64) {
@@ -102,7 +102,7 @@ impl Fixture {
 }
 
 pub fn put(key: &str, value: &str) -> Command {
-    Command::Put(put_op(key, value))
+    Command::put(put_op(key, value))
 }
 
 pub fn put_op(key: &str, value: &str) -> Put {

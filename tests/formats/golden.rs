@@ -25,12 +25,12 @@ use holdfast_raft::snapshot::RaftState;
 use holdfast_raft::types::{LogEntry, LogId, Payload, PeerNode, Raft, SnapshotMeta, Vote};
 use holdfast_raft::{frame, wire};
 use holdfast_sled_store::{Batch, Engine, Memory};
+use holdfast_state_machine::testing::{crash, from_address, resign, unlock};
 use holdfast_state_machine::{
-    Alarm, AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, Command, CommandEntry,
-    Ending, EndingCall, Enqueue, Enter, ExpiredLease, Fence, Fenced, Force, GiveUpCause,
-    GivenUpHold, Join, JoinKind, JoinWithClaim, KvWrite, Machine, Note, Origin, PasswordHash,
-    Permission, PermissionKind, Position, Principal, Proclaim, Relax, Release, ReleaseFrom,
-    ReleaseHold, RequestRelease, SessionAction, SessionCommand, Want, WriteFrom,
+    Alarm, AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, Command, CommandEntry, Enter,
+    ExpiredLease, Fence, Force, GiveUpCause, GivenUpHold, Join, KvWrite, Machine, Note,
+    OLDEST_LOGIN, Origin, PasswordHash, Permission, PermissionKind, Position, Principal, Proclaim,
+    Relax, Release, ReleaseHold, RequestRelease, SessionAction, SessionCommand, Want, Write,
 };
 use openraft::alias::{CommittedLeaderIdOf, StoredMembershipOf};
 use openraft::raft::{
@@ -79,8 +79,8 @@ fn txn() -> Txn {
     }
 }
 
-fn enqueue() -> Enqueue {
-    Enqueue { name: bytes("lock"), lease: LeaseId(7), value: bytes("v"), rewrite: true }
+fn enqueue() -> Join {
+    Join { value: bytes("v"), rewrite: true, ..Join::new(bytes("lock"), LeaseId(7)) }
 }
 
 /// One of each command, in the order of their numbers.
@@ -95,20 +95,19 @@ fn commands() -> Vec<(&'static str, Command)> {
         lease: LeaseId::NONE,
     };
     let join = Join {
-        enqueue: enqueue(),
-        owner: "job".to_owned(),
-        client: "10.0.0.1:5".to_owned(),
-        session: true,
-        only_if_free: false,
+        owner: Some("job".to_owned()),
+        client: Some("10.0.0.1:5".to_owned()),
+        owns_lease: true,
+        ..enqueue()
     };
     let forced = Some(Force { by: by.clone(), reason: reason.clone() });
     vec![
-        ("0-put", Command::Put(put())),
-        ("1-delete-range", Command::DeleteRange(delete())),
-        ("2-txn", Command::Txn(txn())),
+        ("0-put", Command::put(put())),
+        ("1-delete-range", Command::delete(delete())),
+        ("2-txn", Command::txn(txn())),
         ("3-compact", Command::Compact { revision: 300 }),
-        ("4-lease-grant", Command::LeaseGrant { id: LeaseId(7), ttl_seconds: 60 }),
-        ("5-lease-revoke", Command::LeaseRevoke { id: LeaseId(-7) }),
+        ("4-lease-grant", Command::grant(LeaseId(7), 60)),
+        ("5-lease-revoke", Command::revoke(LeaseId(-7))),
         ("6-lease-renew", Command::LeaseRenew { ids: vec![LeaseId(7), LeaseId(8)] }),
         (
             "7-lease-expire",
@@ -118,9 +117,9 @@ fn commands() -> Vec<(&'static str, Command)> {
             },
         ),
         ("8-tick", Command::Tick),
-        ("9-enqueue", Command::Enqueue(enqueue())),
-        ("10-leave", Command::Leave { key: key.clone(), create_revision: 9 }),
-        ("11-unlock", Command::Unlock { key: key.clone() }),
+        ("9-enqueue", Command::Join(enqueue())),
+        ("10-leave", resign(key.clone(), 9)),
+        ("11-unlock", unlock(key.clone())),
         (
             "12-publish-member",
             Command::PublishMember { id: MemberId(1), name: "m1".to_owned(), client_urls: urls },
@@ -128,13 +127,13 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("13-proclaim", Command::Proclaim(proclaim)),
         (
             "14-fenced",
-            Command::Fenced(Fenced {
+            Command::Write(Write {
                 fences: vec![Fence { name: bytes("lock"), token: 9 }],
-                write: KvWrite::DeleteRange(delete()),
+                ..Write::new(KvWrite::DeleteRange(delete()))
             }),
         ),
         ("15-join", Command::Join(join)),
-        ("16-release", Command::Release(Release { name: bytes("lock"), token: 9, forced })),
+        ("16-release", Command::Release(Release { forced, ..Release::new(bytes("lock"), 9) })),
         (
             "17-ask-release",
             Command::RequestRelease(RequestRelease { name: bytes("lock"), token: 0, by, reason }),
@@ -197,11 +196,8 @@ fn auth_changes() -> Vec<(&'static str, AuthChange)> {
     ]
 }
 
-fn claimed(join: JoinKind) -> Command {
-    Command::JoinWithClaim(JoinWithClaim {
-        claim: Claim { hold: "backup".to_owned(), call: 300 },
-        join,
-    })
+fn claimed(join: Join) -> Command {
+    Command::Join(Join { claim: Some(Claim { hold: "backup".to_owned(), call: 300 }), ..join })
 }
 
 /// The commands with higher numbers.
@@ -209,31 +205,30 @@ fn later_commands() -> Vec<(&'static str, Command)> {
     let key = bytes("lock/7");
     let claim = Claim { hold: String::new(), call: 0 };
     let client = "10.0.0.1:5".to_owned();
-    let release = ReleaseHold { name: bytes("lock"), token: 9, hold: "backup".to_owned() };
+    let release = ReleaseHold {
+        name: bytes("lock"),
+        token: 9,
+        hold: "backup".to_owned(),
+        client: String::new(),
+    };
     let version = ClusterVersion {
         number: 1,
         release: holdfast_base::types::Release { major: 0, minor: 2, patch: 0 },
     };
-    let write = Fenced { fences: Vec::new(), write: KvWrite::Put(put()) };
-    let write_from = WriteFrom { client: client.clone(), write };
-    let given_up = Release { name: bytes("lock"), token: 9, forced: None };
-    let release_from = ReleaseFrom { release: given_up, lease: LeaseId(7), client: client.clone() };
+    let write = Write::new(KvWrite::Put(put()));
+    let write_from = Write { client: client.clone(), ..write };
+    let given_up = Release::new(bytes("lock"), 9);
+    let release_from = Release { lease: LeaseId(7), client: Some(client.clone()), ..given_up };
     vec![
-        ("21.0-claimed-enqueue", claimed(JoinKind::Enqueue(enqueue()))),
-        (
-            "21.2-claimed-enqueue-from",
-            claimed(JoinKind::EnqueueFrom { enqueue: enqueue(), client }),
-        ),
+        ("21.0-claimed-enqueue", claimed(enqueue())),
+        ("21.2-claimed-enqueue-from", claimed(Join { client: Some(client), ..enqueue() })),
         ("22-withdraw", Command::Withdraw { key, create_revision: 9, claim }),
         ("23-release-hold", Command::ReleaseHold(release)),
         ("24-raise-version", Command::RaiseVersion(version)),
-        ("25-write-from", Command::WriteFrom(write_from)),
-        ("26-release-from", Command::ReleaseFrom(release_from)),
+        ("25-write-from", Command::Write(write_from)),
+        ("26-release-from", Command::Release(release_from)),
         ("27-drop-tombstones", Command::DropTombstones),
-        (
-            "14-delete-data",
-            Command::Fenced(Fenced { fences: Vec::new(), write: KvWrite::DeleteData(delete()) }),
-        ),
+        ("14-delete-data", Command::Write(Write::new(KvWrite::DeleteData(delete())))),
     ]
 }
 
@@ -243,9 +238,9 @@ fn session_commands() -> Vec<(&'static str, Command)> {
     let wants = vec![Want { name: bytes("lock"), weight: 2, limit: 300, value: bytes("v") }];
     let enter = Enter { id: 5, wants, only_if_free: true, plain_keys: false };
     let relax = Relax { id: 5, name: bytes("lock"), weight: 1, limit: 301 };
-    let write = Fenced { fences: Vec::new(), write: KvWrite::Put(put()) };
+    let write = Write::new(KvWrite::Put(put()));
     let shared = vec![Fence { name: bytes("lock"), token: 2 }];
-    let write = WriteFrom { client: client.clone(), write };
+    let write = Write { client: client.clone(), ..write };
     let of = |epoch, action| Command::Session(SessionCommand { lease: LeaseId(7), epoch, action });
     vec![
         (
@@ -258,7 +253,7 @@ fn session_commands() -> Vec<(&'static str, Command)> {
         ("28-session-attach", of(2, SessionAction::Attach { client })),
         ("28-session-leave", of(2, SessionAction::Leave { id: 5 })),
         ("28-session-close", of(2, SessionAction::Close)),
-        ("29-fenced-shared", Command::FencedShared { shared, write }),
+        ("29-fenced-shared", Command::Write(Write { shared_fences: shared, ..write })),
         (
             "30-expire-requests",
             Command::ExpireRequests(vec![(
@@ -266,7 +261,13 @@ fn session_commands() -> Vec<(&'static str, Command)> {
                 5,
             )]),
         ),
-        ("28-session-login", of(2, SessionAction::RememberLogin { token_sha256: [7; 32] })),
+        (
+            "28-session-login",
+            of(
+                2,
+                SessionAction::RememberLogin { token_sha256: [7; 32], auth_revision: OLDEST_LOGIN },
+            ),
+        ),
         ("31-note-clock", Command::Note(Note::Clock { since: Timestamp(300), offset_ms: -2 })),
         ("31-note-backup", Command::Note(Note::Backup { unix_seconds: 300 })),
         ("31-note-exit", Command::Note(Note::Exit { name: bytes("lock"), token: 2, code: 3 })),
@@ -326,12 +327,12 @@ fn stored_history(number: u32, key: &[u8]) -> Vec<u8> {
     let (name, by, reason) = (bytes("lock"), "ops".to_owned(), "stuck".to_owned());
     let ask =
         RequestRelease { name: name.clone(), token: 2, by: by.clone(), reason: "soon".into() };
-    let release = Release { name, token: 2, forced: Some(Force { by, reason }) };
-    let release = ReleaseFrom { release, lease: LeaseId::NONE, client: "10.0.0.9:9".to_owned() };
+    let release = Release { forced: Some(Force { by, reason }), ..Release::new(name, 2) };
+    let release = Release { client: Some("10.0.0.9:9".to_owned()), ..release };
     let commands = [Command::RaiseVersion(ClusterVersion { number, ..ClusterVersion::SUPPORTED })]
         .into_iter()
         .chain(session_commands().into_iter().take(2).map(|(_, command)| command))
-        .chain([Command::RequestRelease(ask), Command::ReleaseFrom(release)])
+        .chain([Command::RequestRelease(ask), Command::Release(release)])
         .chain(
             session_commands()
                 .into_iter()
@@ -354,30 +355,31 @@ fn entries() -> Vec<(&'static str, CommandEntry)> {
     let changes = auth_changes().into_iter().map(|(name, it)| (name, Command::Auth(it)));
     let commands = commands().into_iter().chain(changes).chain(later_commands());
     let mut entries: Vec<_> = commands.map(|(name, command)| (name, entry_of(command))).collect();
-    let put = entry_of(Command::Put(put()));
+    let put = entry_of(Command::put(put()));
     let user = Principal::User { name: "alice".to_owned(), auth_revision: 300 };
     let by = |principal| CommandEntry { principal: Some(principal), ..put.clone() };
     entries.push(("0-put-by-server", by(Principal::Server)));
     entries.push(("0-put-by-user", by(user)));
     entries.extend(session_commands().into_iter().map(|(name, it)| (name, entry_of(it))));
     entries.extend(account_commands().into_iter().map(|(name, it)| (name, entry_of(it))));
-    let grant = Command::LeaseGrantForLock { id: LeaseId(7), ttl_seconds: 60 };
+    let grant = Command::LeaseGrant { id: LeaseId(7), ttl_seconds: 60, is_for_lock: true };
     entries.push(("32-lease-grant-for-lock", entry_of(grant)));
     entries.extend(endings().map(|(name, it)| (name, entry_of(it))));
     entries
 }
 
 fn endings() -> [(&'static str, Command); 6] {
-    let call = |call| Command::Ending(Ending::Call { client: "10.0.0.9:9".to_owned(), call });
-    let release = ReleaseHold { name: bytes("lock"), token: 2, hold: "a".to_owned() };
+    let call = |command| from_address("10.0.0.9:9", command);
+    let release =
+        ReleaseHold { name: bytes("lock"), token: 2, hold: "a".to_owned(), client: String::new() };
     let holds = GiveUpCause::ALL.map(|cause| GivenUpHold { name: bytes("lock"), token: 2, cause });
     [
-        ("33-lease-revoke", call(EndingCall::LeaseRevoke { id: LeaseId(7) })),
-        ("33-unlock", call(EndingCall::Unlock { key: bytes("lock/7") })),
-        ("33-leave", call(EndingCall::Leave { key: bytes("lock/7"), create_revision: 2 })),
-        ("33-release-hold", call(EndingCall::ReleaseHold(release))),
-        ("33-crash", call(EndingCall::Crash { id: LeaseId(7) })),
-        ("33-given-up", Command::Ending(Ending::GivenUp(holds.into()))),
+        ("33-lease-revoke", call(Command::revoke(LeaseId(7)))),
+        ("33-unlock", call(unlock(bytes("lock/7")))),
+        ("33-leave", call(resign(bytes("lock/7"), 2))),
+        ("33-release-hold", call(Command::ReleaseHold(release))),
+        ("33-crash", call(crash(LeaseId(7)))),
+        ("33-given-up", Command::ReportLosses(holds.into())),
     ]
 }
 
@@ -411,7 +413,7 @@ fn account_commands() -> Vec<(&'static str, Command)> {
         AuthChange::UserRotatePassword { name: name(), password_hash, old_ends_unix_seconds: 300 };
     let old_login =
         AuthChange::AuthenticateWithOldPassword { user: name(), token_sha256, auth_revision };
-    let action = SessionAction::RememberLoginAt { token_sha256, auth_revision };
+    let action = SessionAction::RememberLogin { token_sha256, auth_revision };
     vec![
         ("auth-rotate", Command::Auth(rotate)),
         ("auth-old-login", Command::Auth(old_login)),
@@ -462,8 +464,8 @@ fn the_lease_of_a_user_and_its_charge_in_a_full_store() {
     let steps = [
         (Principal::Server, Command::RaiseVersion(ClusterVersion::SUPPORTED)),
         (Principal::Server, Command::Alarm(AlarmAction::Raise(alarm()))),
-        (alice.clone(), Command::LeaseGrantForLock { id: LeaseId(7), ttl_seconds: 60 }),
-        (alice, claimed(JoinKind::Enqueue(enqueue()))),
+        (alice.clone(), Command::LeaseGrant { id: LeaseId(7), ttl_seconds: 60, is_for_lock: true }),
+        (alice, claimed(enqueue())),
     ];
     for ((by, command), index) in steps.into_iter().zip(1..) {
         let mut batch = Batch::default();
@@ -562,16 +564,14 @@ fn stored_pairs_of_each_table() {
         let mut named = commands().into_iter().filter(|(known, _)| *known == name);
         named.next().expect("a command of that name").1
     };
-    let plain = Command::Put(Put { lease: Some(LeaseId::NONE), prev_kv: false, ..put() });
+    let plain = Command::put(Put { lease: Some(LeaseId::NONE), prev_kv: false, ..put() });
     let force = Command::Release(Release {
-        name: bytes("lock"),
-        token: 3,
         forced: Some(Force { by: "ops".to_owned(), reason: "stuck".to_owned() }),
+        ..Release::new(bytes("lock"), 3)
     });
-    let other = Command::LeaseGrant { id: LeaseId(8), ttl_seconds: 30 };
+    let other = Command::grant(LeaseId(8), 30);
     let Command::Join(join) = of("15-join") else { unreachable!("it is a join") };
-    let next =
-        Command::Join(Join { enqueue: Enqueue { lease: LeaseId(8), ..enqueue() }, ..join.clone() });
+    let next = Command::Join(Join { lease: LeaseId(8), ..join.clone() });
     let changes = auth_changes();
     let change = |at: usize| Command::Auth(changes[at].1.clone());
     let steps = [
@@ -583,7 +583,7 @@ fn stored_pairs_of_each_table() {
         next,
         force,
         of("12-publish-member"),
-        Command::DeleteRange(DeleteRange {
+        Command::delete(DeleteRange {
             range: KeyRange::from_wire(bytes("key"), Bytes::new()),
             prev_kv: false,
         }),
@@ -640,15 +640,15 @@ fn metadata_of_queue_keys() {
     let named = |name| later_commands().into_iter().find(|(known, _)| *known == name);
     let of = |name| named(name).expect("a command of that name").1;
     let put = Put { key: bytes("lock/7"), lease: Some(LeaseId(7)), prev_kv: false, ..put() };
-    let write = Fenced { fences: Vec::new(), write: KvWrite::Put(put) };
+    let write = Write::new(KvWrite::Put(put));
     let steps = [
         of("24-raise-version"),
-        Command::LeaseGrant { id: LeaseId(7), ttl_seconds: 60 },
-        Command::WriteFrom(WriteFrom { client: "10.0.0.1:5".to_owned(), write }),
+        Command::grant(LeaseId(7), 60),
+        Command::Write(Write { client: "10.0.0.1:5".to_owned(), ..write }),
     ];
-    let release = Release { name: bytes("lock"), token: 2, forced: None };
+    let release = Release::new(bytes("lock"), 2);
     let client = "10.0.0.9:9".to_owned();
-    let release = Command::ReleaseFrom(ReleaseFrom { release, lease: LeaseId::NONE, client });
+    let release = Command::Release(Release { client: Some(client), ..release });
     let mut written = Lines::new();
     for (command, index) in steps.into_iter().chain([release]).zip(1..) {
         let mut batch = Batch::default();
@@ -676,8 +676,8 @@ fn metadata_of_queue_keys() {
 #[test]
 fn claims_on_a_queue_key() {
     let (mut machine, mut engine) = (Machine::new(), Memory::new());
-    let grant = Command::LeaseGrant { id: LeaseId(7), ttl_seconds: 60 };
-    let steps = [grant, Command::Enqueue(enqueue()), claimed(JoinKind::Enqueue(enqueue()))];
+    let grant = Command::grant(LeaseId(7), 60);
+    let steps = [grant, Command::Join(enqueue()), claimed(enqueue())];
     for (command, index) in steps.into_iter().zip(1..) {
         let mut batch = Batch::default();
         let position = Position { term: 1, index };

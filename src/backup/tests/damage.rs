@@ -96,7 +96,7 @@ fn a_mutated_page_gives_an_error_or_no_more_than_the_file_holds() {
     // These values need overflow pages and a branch.
     let mut member = with_lock();
     for key in ["a", "b"] {
-        member.apply(Command::Put(put(key, &"v".repeat(PAGE_BYTES))));
+        member.apply(Command::put(put(key, &"v".repeat(PAGE_BYTES))));
     }
     let files = [
         in_etcd_format(&member.machine),

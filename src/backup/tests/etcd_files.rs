@@ -186,7 +186,7 @@ fn a_comparison_names_what_differs_and_nothing_else() {
     let mut scene = Fixture::new();
     let mut member = with_lock();
     for n in 0..5_000 {
-        member.apply(Command::Put(put(&format!("many/{n}"), "1")));
+        member.apply(Command::put(put(&format!("many/{n}"), "1")));
     }
     let old = scene.file(&snapshot_of(&member.machine));
     let new = scene.file(&in_etcd_format(&member.machine));
@@ -196,9 +196,9 @@ fn a_comparison_names_what_differs_and_nothing_else() {
     assert_eq!(same.counts[0], same.counts[1]);
 
     let changed_at = member.machine.store().revision() + 1;
-    member.apply(Command::Put(put("data", "2")));
-    member.apply(Command::Put(put("more", "")));
-    member.apply(Command::Put(put("many/7", "1")));
+    member.apply(Command::put(put("data", "2")));
+    member.apply(Command::put(put("more", "")));
+    member.apply(Command::put(put("many/7", "1")));
     member.apply(grant(9, 60));
     let later = scene.file(&in_etcd_format(&member.machine));
     let differences = compared(&old, &later, true).differences;

@@ -17,12 +17,12 @@ fn the_pause_covers_all_ttls_but_the_long_ones_of_data() {
     let (mut scene, mut member) = (Fixture::new(), with_lock());
     let mut pause = |file: &[u8], plan| restored(&mut scene, file, plan).pause_left_seconds();
     member.ok(grant(8, 86_400));
-    member.ok(Command::Put(put_on("job.once/monday", "", 8)));
+    member.ok(Command::put(put_on("job.once/monday", "", 8)));
     member.ok(grant(9, 3_600));
     assert_eq!(pause(&in_etcd_format(&member.machine), Plan::default()), Some(60));
 
     member.ok(grant(10, 90));
-    member.ok(Command::Put(put_on("waits/a", "", 10)));
+    member.ok(Command::put(put_on("waits/a", "", 10)));
     let file = in_etcd_format(&member.machine);
     assert_eq!(pause(&file, Plan::default()), Some(90));
     assert_eq!([pause(&file, exactly(5)), pause(&file, exactly(0))], [Some(5), None]);
@@ -47,7 +47,7 @@ fn the_pause_covers_all_ttls_but_the_long_ones_of_data() {
 fn a_lock_with_a_ttl_of_days_stops_no_other_lock_unless_the_operator_chooses_that() {
     let (mut scene, mut member) = (Fixture::new(), with_lock());
     member.ok(grant(10, 259_200));
-    member.ok(Command::Put(put_on("freeze/a", "", 10)));
+    member.ok(Command::put(put_on("freeze/a", "", 10)));
     let (bytes, new) = (in_etcd_format(&member.machine), scene.member());
     let refused = restore(&scene.file(&bytes), Plan::default(), &new, &mut |_| {}).unwrap_err();
     assert!(refused.to_string().contains("--holdfast-restore-pause 259200s"), "{refused}");
@@ -89,7 +89,7 @@ fn a_lock_outlasts_the_pause_and_no_lease_of_a_backup_is_ever_renewed() {
 fn a_file_without_a_ttl_in_its_header_names_its_living_lock_beforehand() {
     let (mut scene, mut member) = (Fixture::new(), with_lock());
     member.ok(grant(10, 1_800));
-    member.ok(Command::Put(put_on("de\nploy/a", "", 10)));
+    member.ok(Command::put(put_on("de\nploy/a", "", 10)));
     let file = scene.file(&in_etcd_format(&member.machine));
     let announced = inspect(&file).unwrap().pause.unwrap_err().to_string();
     assert!(

@@ -46,7 +46,7 @@ fn of_new_cluster(scene: &mut Fixture) -> PathBuf {
     let mut member = Member::new();
     member.apply(Machine::new().first_command(UNIX_MS, 7, true).1);
     member.apply(Command::RaiseVersion(ClusterVersion::SUPPORTED));
-    member.apply(Command::Put(put("a", "1")));
+    member.apply(Command::put(put("a", "1")));
     scene.file(&in_etcd_format(&member.machine))
 }
 

@@ -150,8 +150,8 @@ fn crowded(count: i64) -> Machine {
         let name = format!("{id:0200}");
         member.ok(open(id));
         member.ok(enter(id, 1, &[(&name, READ)]));
-        member.ok(Command::Put(put_on(&name, "", id)));
-        member.ok(Command::Put(put("history", &name)));
+        member.ok(Command::put(put_on(&name, "", id)));
+        member.ok(Command::put(put("history", &name)));
         if id % 10 == 0 {
             let name = name.repeat(5);
             member.ok(Command::Auth(AuthChange::RoleAdd { name: name.clone() }));
@@ -188,8 +188,8 @@ fn a_large_key_or_value_is_in_memory_once() {
     let (mut scene, mut member) = (Fixture::new(), with_lock());
     for letter in ["a", "b"] {
         let large = letter.repeat(LARGE_BYTES);
-        member.ok(Command::Put(put(letter, &large)));
-        member.ok(Command::Put(put_on(&large, "", 7)));
+        member.ok(Command::put(put(letter, &large)));
+        member.ok(Command::put(put_on(&large, "", 7)));
     }
     for file in in_all_formats(&member.machine) {
         let path = scene.file(&file);

@@ -10,7 +10,7 @@ use crate::cli::output::json_line;
 use crate::cli::table::aligned;
 use holdfast_messages::pb::holdfastpb::past_place::End;
 use holdfast_messages::pb::holdfastpb::{HistoryRequest, HistoryResponse, PastPlace};
-use holdfast_state_machine::{Ender, GiveUpCause};
+use holdfast_state_machine::{EndedBy, GiveUpCause};
 
 /// Prints the newest `limit` places that have left the queue `name`. Zero: all that are kept.
 pub(super) async fn print(
@@ -109,11 +109,11 @@ fn how(place: &PastPlace) -> String {
         End::Revoked if is_by_other_user(place) => &format!("lost: its lease was revoked{by}"),
         End::Revoked if !place.granted => &format!("gave up: its lease was revoked{by}"),
         End::Revoked => &format!("released: its lease was revoked{by}"),
-        End::Expired if place.reason == Ender::CRASHED && place.granted => {
+        End::Expired if place.reason == EndedBy::CRASHED && place.granted => {
             "lost: its process crashed"
         }
-        End::Expired if place.reason == Ender::CRASHED => "its process crashed while waiting",
-        End::Expired if place.reason == Ender::NO_LEASE => "expired: the caller passed no lease",
+        End::Expired if place.reason == EndedBy::CRASHED => "its process crashed while waiting",
+        End::Expired if place.reason == EndedBy::NO_LEASE => "expired: the caller passed no lease",
         End::Expired => match GiveUpCause::from_name(&place.reason) {
             Some(GiveUpCause::Unconfirmed) => "lost: no renewal was confirmed in time",
             Some(GiveUpCause::Watchdog) => "lost: its watchdog saw no progress",

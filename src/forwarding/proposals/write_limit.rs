@@ -21,8 +21,7 @@ use holdfast_fairness::fair::{self, Flow, Resource, Units};
 use holdfast_mvcc::{DeleteRange, Txn, TxnOp, View};
 use holdfast_raft::replica::{Failure, Replica};
 use holdfast_state_machine::{
-    Auth, Command, Cost, CostSource, Enqueue, Fenced, Join, KvWrite, Machine, Principal,
-    STEPS_PER_WRITE, WriteFrom,
+    Auth, Command, Cost, CostSource, KeyCreator, KvWrite, Machine, Principal, STEPS_PER_WRITE,
 };
 
 /// A write takes one unit, and one more for this many bytes, or for the steps of a small write.
@@ -152,21 +151,14 @@ fn try_take(flow: &Arc<Flow>, units: Units, waits: impl Fn() -> bool) -> Option<
 /// other clients depend on them. So does deleting a single leased key, which is probably a lock or a
 /// registration.
 pub(super) fn must_wait(command: &Command, view: impl Fn() -> View) -> bool {
-    // If the queue key already exists, its owner is rejoining after a lost connection and bypasses the limit.
-    let exists = |place: &Enqueue| view().get(&place.key()).is_some();
-    let has_lease = |key: &[u8]| view().get(key).is_some_and(|pair| pair.lease() != LeaseId::NONE);
-    let write = match command {
-        Command::DeleteRange(delete) => return !deletes_one(delete, &has_lease),
-        Command::Txn(txn) => return !releases(txn, &has_lease),
-        Command::Fenced(write)
-        | Command::WriteFrom(WriteFrom { write, .. })
-        | Command::FencedShared { write: WriteFrom { write, .. }, .. } => write,
-        Command::JoinWithClaim(claimed) => return !exists(claimed.enqueue()),
-        Command::Join(Join { enqueue, .. }) | Command::Enqueue(enqueue) => return !exists(enqueue),
-        _ => return command.growth_bytes() > 0,
+    let write = match command.key_creator() {
+        Some(KeyCreator::Write(write)) => write,
+        // If the queue key already exists, its owner is rejoining after a lost connection and bypasses the limit.
+        Some(KeyCreator::Join(join)) => return view().get(&join.key()).is_none(),
+        Some(KeyCreator::Enter { .. }) | None => return command.growth_bytes() > 0,
     };
-    let Fenced { write, .. } = write;
-    match write {
+    let has_lease = |key: &[u8]| view().get(key).is_some_and(|pair| pair.lease() != LeaseId::NONE);
+    match &write.op {
         KvWrite::Put(_) => true,
         KvWrite::DeleteRange(delete) | KvWrite::DeleteData(delete) => {
             !deletes_one(delete, &has_lease)

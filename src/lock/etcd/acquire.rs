@@ -24,7 +24,7 @@ use holdfast_base::sync::until_true;
 use holdfast_base::types::LeaseId;
 use holdfast_node::Node;
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{Join, JoinKind, Rejection, SessionRejection, queue_key};
+use holdfast_state_machine::{Join, Rejection, SessionRejection, queue_key};
 
 /// What these calls have in addition to a [`Request`].
 #[derive(Debug)]
@@ -145,13 +145,12 @@ async fn enter(
 async fn run(mut call: Call, terms: Terms, if_taken: IfTaken, was_leaderless: Arc<AtomicBool>) {
     let steps = async {
         let lease = call.lease(terms.ttl_seconds).await?;
-        let join = JoinKind::Join(Join {
-            enqueue: call.request.enqueue(lease),
-            owner: call.request.owner.clone(),
-            client: call.request.client.clone(),
-            session: call.has_server_lease(),
+        let join = Join {
+            owner: Some(call.request.owner.clone()),
+            owns_lease: call.has_server_lease(),
             only_if_free: matches!(if_taken, IfTaken::GiveUp),
-        });
+            ..call.request.join(lease)
+        };
         let place = call.join(join, terms.hold).await?;
         // Check and Watch would report its caller as the holder while the call still waits.
         if !place.joined_as_holder && place.is_behind_rw_mutex() {

@@ -23,9 +23,7 @@ use holdfast_base::types::LeaseId;
 use holdfast_fairness::budget::CallMemory;
 use holdfast_node::{Caller, Node};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{
-    Command, Enqueue, JoinKind, JoinWithClaim, Principal, Rejection, Reply,
-};
+use holdfast_state_machine::{Command, Join, Principal, Rejection, Reply};
 
 /// The pause between two attempts to undo a call.
 const UNDO_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -52,9 +50,10 @@ pub struct Request {
 }
 
 impl Request {
-    pub(super) fn enqueue(&self, lease: LeaseId) -> Enqueue {
+    pub(super) fn join(&self, lease: LeaseId) -> Join {
         let (value, rewrite) = (self.value.clone().unwrap_or_default(), self.value.is_some());
-        Enqueue { name: self.name.clone(), lease, value, rewrite }
+        let client = Some(self.client.clone());
+        Join { value, rewrite, client, ..Join::new(self.name.clone(), lease) }
     }
 }
 
@@ -148,7 +147,7 @@ impl Call {
         let ttl_seconds = ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
         loop {
             let id = self.node.new_lease_id();
-            let grant = Command::LeaseGrantForLock { id, ttl_seconds };
+            let grant = Command::LeaseGrant { id, ttl_seconds, is_for_lock: true };
             match self.node.logins.propose_for(self.request.caller.clone(), grant).await {
                 Ok(_) => return Ok(*self.server_lease.insert(id)),
                 Err(Failure::Rejected(Rejection::LeaseExists(_))) => {}
@@ -160,12 +159,12 @@ impl Call {
     /// Creates or finds the key, and claims it. `hold` is empty, except for a reentrant Acquire, which names each of its holds.
     ///
     /// Has no timeout and continues after a client disconnect, because only the outcome shows what was created.
-    pub async fn join(&mut self, join: JoinKind, hold: String) -> Result<Place, EnterFailure> {
+    pub async fn join(&mut self, join: Join, hold: String) -> Result<Place, EnterFailure> {
         let lease = self.server_lease.unwrap_or(self.request.lease);
         let shared_by = (self.request.name.clone(), lease, hold);
         let shared = self.claim.insert(self.claims.share(shared_by, || self.node.new_claim()));
         let claim = shared.claim();
-        let command = Command::JoinWithClaim(JoinWithClaim { claim: claim.clone(), join });
+        let command = Command::Join(Join { claim: Some(claim.clone()), ..join });
         let applied = loop {
             let caller = &self.request.caller;
             match self.node.logins.propose_untimed_for(caller, command.clone()).await {
@@ -281,7 +280,7 @@ impl Call {
         }
         let mut claims = self.claim.take().map(ClaimRef::end).unwrap_or_default();
         if let Some(id) = self.server_lease {
-            propose_undo(&self.node, Command::LeaseRevoke { id }).await;
+            propose_undo(&self.node, Command::revoke(id)).await;
             // A key that was put without the lease has survived that.
             let view = self.node.replica.view();
             claims.retain(|claim| view.get(&claim.key).is_some_and(|pair| pair.lease() != id));
@@ -310,7 +309,7 @@ impl GrantUndo {
         let node = self.node.clone();
         let undoing = async move {
             match self.server_lease {
-                Some(id) => propose_undo(&self.node, Command::LeaseRevoke { id }).await,
+                Some(id) => propose_undo(&self.node, Command::revoke(id)).await,
                 // If no claim arrives, the call's task undoes the grant itself.
                 None => {
                     if let Ok(claim) = self.claim.await {

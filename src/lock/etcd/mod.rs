@@ -29,7 +29,7 @@ use self::call::{Call, EnterFailure, GrantUndo, Granted, Request};
 use self::server_leases::{SERVER_LEASE_TTL_SECONDS, ServerLeases};
 use crate::QueueServices;
 use holdfast_base::types::LeaseId;
-use holdfast_state_machine::{Join, JoinKind, OWNED_LEASES_SINCE};
+use holdfast_state_machine::{Join, OWNED_LEASES_SINCE};
 
 /// How long a member that stops keeps a waiter's place, so that its client can repeat the call at another member. Many of etcd's
 /// clients do not, and their place would later hold the lock. The member waits 3 s for its tasks.
@@ -72,14 +72,10 @@ async fn run(mut call: Call, server_leases: Option<Arc<ServerLeases>>) {
     }
 }
 
-fn join_command(call: &Call, lease: LeaseId) -> JoinKind {
-    let Request { owner, client, .. } = &call.request;
-    let (enqueue, client) = (call.request.enqueue(lease), client.clone());
+fn join_command(call: &Call, lease: LeaseId) -> Join {
     // Before that cluster version, this flag marks a caller of Acquire. The history would then count a release by a delete as a loss.
     let owns_lease = call.has_server_lease() && call.node.replica.supports(OWNED_LEASES_SINCE);
-    if owner.is_empty() && !owns_lease {
-        return JoinKind::EnqueueFrom { enqueue, client };
-    }
-    let owner = owner.clone();
-    JoinKind::Join(Join { enqueue, owner, client, session: owns_lease, only_if_free: false })
+    let owner = &call.request.owner;
+    let owner = (owns_lease || !owner.is_empty()).then(|| owner.clone());
+    Join { owner, owns_lease, ..call.request.join(lease) }
 }

@@ -16,7 +16,7 @@ use holdfast_messages::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, 
 use holdfast_mvcc::DeleteRange;
 use holdfast_node::{Caller, Node};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{Command, EndingCall, Fenced, KvWrite, Reply, Right, WriteFrom};
+use holdfast_state_machine::{Command, KvWrite, Reply, Right, Write};
 
 use holdfast_etcd_api::{convert, header};
 use holdfast_grpc::connection::Connection;
@@ -81,18 +81,17 @@ async fn unlock(
 ) -> Result<bool, Failure> {
     let node = &queues.node;
     let command = match queues.unlock_rule {
-        UnlockRule::Strict => EndingCall::Unlock { key }.by(client),
+        UnlockRule::Strict => Command::Unlock { key, client },
         // A plain delete would leave a lease that the server has created.
         UnlockRule::Etcd
-            if node.replica.machine().place_info(&key).is_some_and(|it| it.session) =>
+            if node.replica.machine().place_info(&key).is_some_and(|it| it.owns_lease) =>
         {
-            EndingCall::Unlock { key }.by(client)
+            Command::Unlock { key, client }
         }
         UnlockRule::Etcd => {
             let range = KeyRange::One(key);
             let delete = DeleteRange { range, prev_kv: false };
-            let write = Fenced { fences: Vec::new(), write: KvWrite::DeleteRange(delete) };
-            Command::WriteFrom(WriteFrom { client, write })
+            Command::Write(Write { client, ..Write::new(KvWrite::DeleteRange(delete)) })
         }
     };
     match node.logins.propose_for(caller, command).await?.reply {

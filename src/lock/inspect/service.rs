@@ -208,7 +208,7 @@ pub(crate) fn wire_past_place(
         End::Abandoned => Wire::Abandoned,
     };
     let wait_end = place.granted_at.unwrap_or(place.ended_at);
-    let taker = place.taker.unwrap_or_default();
+    let ended_by = place.ended_by.unwrap_or_default();
     let asked = place.release_request.is_some();
     let (asked_by, asked_reason) =
         place.release_request.map(|it| (it.by, it.reason)).unwrap_or_default();
@@ -227,10 +227,10 @@ pub(crate) fn wire_past_place(
         ended_unix_ms: node.unix_ms(place.ended_at),
         exit_code: exit_code.map(u32::from),
         end: end.into(),
-        by: taker.by,
-        reason: taker.reason,
-        by_user: taker.user,
-        by_client: taker.client,
+        by: ended_by.by,
+        reason: ended_by.reason,
+        by_user: ended_by.user,
+        by_client: ended_by.client,
         asked,
         asked_by,
         asked_reason,

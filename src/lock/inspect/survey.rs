@@ -189,7 +189,7 @@ mod tests {
         member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
         member.ok(grant(1, 60));
         for number in 0..1_500 {
-            member.ok(Command::Put(put_on(&format!("Job-{number:04}/1"), "", 1)));
+            member.ok(Command::put(put_on(&format!("Job-{number:04}/1"), "", 1)));
         }
         let (mut after, mut counts) = (Some(Bytes::new()), Vec::new());
         while after.is_some() {
@@ -214,7 +214,7 @@ mod tests {
         for _ in 0..4_000 {
             let (prefix, lease) = (random.pick(&["a", "b", "b", "c"]), 1 + random.below(3) as i64);
             let key = format!("{prefix}{}/{lease}", random.below(1_500));
-            member.ok(Command::Put(put_on(&key, "", lease)));
+            member.ok(Command::put(put_on(&key, "", lease)));
         }
         let machine = &member.machine;
         let is_visible = |name: &[u8]| !name.ends_with(b"7");

@@ -2,7 +2,7 @@
 
 use holdfast_node::{Caller, Node};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{Command, Ending, GivenUpHold};
+use holdfast_state_machine::{Command, GivenUpHold};
 
 /// Records released `holds` of `caller` as lost. This member must have applied their release.
 pub async fn report(
@@ -13,7 +13,7 @@ pub async fn report(
     // A repeated report, or one of holds that have expired, costs no entry.
     holds.retain(|hold| node.is_recorded_as_released(hold, caller.user().unwrap_or_default()));
     if !holds.is_empty() {
-        node.logins.propose_for(caller, Command::Ending(Ending::GivenUp(holds))).await?;
+        node.logins.propose_for(caller, Command::ReportLosses(holds)).await?;
     }
     Ok(())
 }

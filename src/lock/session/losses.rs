@@ -14,7 +14,7 @@ use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::losses_server::Losses;
 use holdfast_messages::pb::holdfastpb::lost_hold::Cause;
 use holdfast_node::Node;
-use holdfast_state_machine::{EndingCall, GiveUpCause, GivenUpHold};
+use holdfast_state_machine::{Command, GiveUpCause, GivenUpHold};
 
 /// For each hold of a report, the applier searches the history of its lock.
 const MAX_HOLDS: usize = 256;
@@ -49,7 +49,7 @@ impl Losses for LossesService {
         let client = Connection::from_extensions(request.extensions()).peer_address();
         let (metadata, pb::ReportCrashRequest { lease }) = checked_parts(&self.node, request)?;
         let caller = callers::caller(&self.node, &metadata).await.map_err(holdfast_status)?;
-        let crash = EndingCall::Crash { id: LeaseId(lease) }.by(client);
+        let crash = Command::LeaseRevoke { id: LeaseId(lease), client, is_crash: true };
         self.node.logins.propose_for(caller, crash).await.map_err(holdfast_status)?;
         Ok(Response::new(pb::ReportLossesResponse {}))
     }

@@ -9,7 +9,7 @@ use holdfast_base::mutant;
 use holdfast_base::sync::locked;
 use holdfast_base::types::LeaseId;
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{Machine, SessionAction};
+use holdfast_state_machine::{Machine, OLDEST_LOGIN, SessionAction};
 
 /// The credentials of a session's client, with the hash of its token. A stream needs that for each command.
 #[derive(Clone, Copy)]
@@ -47,10 +47,8 @@ impl Logins {
             }
             None => locked(&self.state.tokens).auth_revision(&token_sha256),
         };
-        Some(match auth_revision {
-            Some(auth_revision) => SessionAction::RememberLoginAt { token_sha256, auth_revision },
-            None => SessionAction::RememberLogin { token_sha256 },
-        })
+        let auth_revision = auth_revision.unwrap_or(OLDEST_LOGIN);
+        Some(SessionAction::RememberLogin { token_sha256, auth_revision })
     }
 
     pub(super) fn remembered_user(&self, lease: LeaseId, token: &TokenHash) -> Option<String> {

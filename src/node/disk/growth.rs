@@ -19,7 +19,7 @@ use holdfast_mvcc::{Put, Txn, TxnOp};
 use holdfast_raft::frame;
 use holdfast_raft::replica::Replica;
 use holdfast_raft::replica::disk_space::{DiskSpace, LAST_LOCK_BYTES};
-use holdfast_state_machine::{Command, Fence, KvWrite, names_lease};
+use holdfast_state_machine::{Command, Fence, KeyCreator, KvWrite, names_lease};
 
 /// A larger command is data, even if it has the form of a lock.
 const MAX_LOCK_BYTES: u64 = 64 << 10;
@@ -60,20 +60,20 @@ pub(crate) fn fits(
 }
 
 fn serves_lock(command: &Command, grants_locks: bool) -> bool {
-    let (fenced, shared) = match command {
-        // etcd's locks need a lease, and so does a result with a retention.
-        Command::LeaseGrant { .. } => return true,
-        Command::Fenced(fenced) => (fenced, &[][..]),
-        // Every write that joins a queue has this form.
-        Command::WriteFrom(from) => (&from.write, &[][..]),
-        Command::FencedShared { shared, write } => (&write.write, &shared[..]),
-        other => return grants_locks && other.may_use_reserve(),
+    // etcd's locks need a lease, and so does a result with a retention.
+    if let Command::LeaseGrant { is_for_lock: false, .. } = command {
+        return true;
+    }
+    let write = match command.key_creator() {
+        Some(KeyCreator::Write(write)) => write,
+        Some(KeyCreator::Join(_) | KeyCreator::Enter { .. }) | None => {
+            return grants_locks && command.may_use_reserve();
+        }
     };
     let is_allowed = |put: &Put| {
-        (grants_locks && is_place(put))
-            || fenced.fences.iter().chain(shared).any(|fence| ends_attempt(put, fence))
+        (grants_locks && is_place(put)) || write.all_fences().any(|fence| ends_attempt(put, fence))
     };
-    match &fenced.write {
+    match &write.op {
         KvWrite::Put(put) => is_allowed(put),
         KvWrite::Txn(txn) => all_puts(txn, &is_allowed),
         KvWrite::DeleteRange(_) | KvWrite::DeleteData(_) => true,
@@ -144,7 +144,7 @@ async fn ask_for_room(replica: &Replica, member: MemberId) -> Option<bool> {
 mod tests {
     use super::*;
     use holdfast_base::types::LeaseId;
-    use holdfast_state_machine::Fenced;
+    use holdfast_state_machine::Write;
 
     fn fits(room: DiskSpace, command: &Command) -> bool {
         super::fits(room, command, command.growth_bytes(), || true)
@@ -159,7 +159,7 @@ mod tests {
         let success = pairs.iter().map(put).collect();
         let txn = Txn { compares: Vec::new(), success, failure: Vec::new() };
         let fences = vec![Fence { name: "job".into(), token: 7 }];
-        Command::Fenced(Fenced { fences, write: KvWrite::Txn(txn) })
+        Command::Write(Write { fences, ..Write::new(KvWrite::Txn(txn)) })
     }
 
     #[test]
@@ -169,7 +169,7 @@ mod tests {
         assert!(!fits(DiskSpace::Low, &write(&[place, ("data", "")])));
         assert!(!fits(DiskSpace::Low, &write(&[("lock/4d", &"x".repeat(64 << 10))])));
         assert!(!fits(DiskSpace::Full, &write(&[place])));
-        assert!(fits(DiskSpace::Full, &Command::LeaseRevoke { id: LeaseId(1) }));
+        assert!(fits(DiskSpace::Full, &Command::revoke(LeaseId(1))));
     }
 
     #[test]

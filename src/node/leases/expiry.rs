@@ -187,7 +187,7 @@ mod tests {
         member.ok(enter(9, 1, &[("1", (1, 1))]));
         member.restart();
         member.ok(enter(9, 2, &[("2", (1, 1))]));
-        member.ok(Command::Put(put_on("3/9", "", 9)));
+        member.ok(Command::put(put_on("3/9", "", 9)));
         member
     }
 

@@ -18,7 +18,7 @@ const VERSIONS: usize = 40;
 fn puts(count: usize) -> impl Iterator<Item = Command> {
     (0..count).map(|_| {
         let value = Some(Bytes::from(vec![0; 32 << 10]));
-        Command::Put(Put { key: "key".into(), value, lease: Some(LeaseId::NONE), prev_kv: false })
+        Command::put(Put { key: "key".into(), value, lease: Some(LeaseId::NONE), prev_kv: false })
     })
 }
 

@@ -180,7 +180,7 @@ mod tests {
     use holdfast_state_machine::AuthChange;
 
     fn put(value_bytes: usize) -> Command {
-        Command::Put(Put {
+        Command::put(Put {
             key: Bytes::from_static(b"k"),
             value: Some(vec![0; value_bytes].into()),
             lease: Some(LeaseId::NONE),
@@ -210,7 +210,7 @@ mod tests {
         assert_eq!(obstacle(put(101), None), None);
         space.used_bytes.store(u64::MAX / 2, Ordering::Relaxed);
         assert_eq!(obstacle(Command::Compact { revision: 5 }, quota), None);
-        assert_eq!(obstacle(Command::LeaseRevoke { id: LeaseId(1) }, quota), None);
+        assert_eq!(obstacle(Command::revoke(LeaseId(1)), quota), None);
     }
 
     #[test]

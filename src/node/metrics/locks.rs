@@ -269,7 +269,7 @@ mod tests {
     use holdfast_state_machine::testing::{
         Member, delete, grant, one, put, put_on, random_command, sessions,
     };
-    use holdfast_state_machine::{ClusterVersion, Enqueue, Join};
+    use holdfast_state_machine::{ClusterVersion, Join};
 
     const FIRST_CALL: Origin = Origin { member: MemberId(1), call: u64::MAX - 1 };
 
@@ -298,15 +298,9 @@ mod tests {
 
         fn hold(&mut self, name: &'static str, owner: &str) {
             let (name, lease) = (name.into(), LeaseId(7));
-            let enqueue = Enqueue { name, lease, value: Bytes::new(), rewrite: false };
+            let enqueue = Join::new(name, lease);
             let (owner, client) = (owner.to_owned(), String::new());
-            self.apply(Command::Join(Join {
-                enqueue,
-                owner,
-                client,
-                session: false,
-                only_if_free: false,
-            }));
+            self.apply(Command::Join(Join { owner: Some(owner), client: Some(client), ..enqueue }));
         }
 
         fn losses(&self) -> Vec<(&'static str, u64)> {
@@ -358,15 +352,15 @@ mod tests {
         let mut followed = Followed::new();
         followed.apply(Command::RaiseVersion(ClusterVersion::SUPPORTED));
         followed.apply(grant(7, 60));
-        followed.apply(Command::Put(put_on("recipe/7", "", 7)));
-        followed.apply(Command::DeleteRange(delete(one("recipe/7"))));
+        followed.apply(Command::put(put_on("recipe/7", "", 7)));
+        followed.apply(Command::delete(delete(one("recipe/7"))));
         assert_eq!(followed.losses(), []);
         for name in ["x", "y", "z"] {
             followed.hold(name, "alice");
         }
-        followed.apply(Command::DeleteRange(delete(one("x/7"))));
-        followed.apply(Command::Put(put("y/7", "")));
-        followed.apply(Command::LeaseRevoke { id: LeaseId(7) });
+        followed.apply(Command::delete(delete(one("x/7"))));
+        followed.apply(Command::put(put("y/7", "")));
+        followed.apply(Command::revoke(LeaseId(7)));
         assert_eq!(followed.losses(), [("deleted", 1), ("detached", 1)]);
     }
 
@@ -378,7 +372,7 @@ mod tests {
             [Origin { member: MemberId(2), ..FIRST_CALL }, Origin { call: 1 << 60, ..FIRST_CALL }];
         for origin in others {
             followed.hold("x", "alice");
-            followed.apply_from(origin, Command::DeleteRange(delete(one("x/7"))));
+            followed.apply_from(origin, Command::delete(delete(one("x/7"))));
         }
         assert_eq!(followed.losses(), []);
     }

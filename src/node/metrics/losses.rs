@@ -8,8 +8,8 @@ use holdfast_base::types::text::escaped;
 use holdfast_common::once::{Expectation, job_of};
 use holdfast_mvcc::Record;
 use holdfast_state_machine::{
-    Command, CommandEntry, End, Ender, GiveUpCause, Machine, Outcome, PackedPlace, Release,
-    ReleaseFrom, Reply, WriteFrom, names_lease, names_request, queue_name,
+    Command, CommandEntry, End, EndedBy, Fence, GiveUpCause, Machine, Outcome, PackedPlace,
+    Release, Removal, RemovalCause, Reply, names_lease, names_request, queue_name,
 };
 
 /// The losses of one expiry or report that get a line of their own. One more line counts the others.
@@ -44,7 +44,7 @@ pub(super) const LOSS_NAMES: [&str; 9] = [
     "revoked",
     GiveUpCause::Unconfirmed.name(),
     GiveUpCause::Watchdog.name(),
-    Ender::CRASHED,
+    EndedBy::CRASHED,
 ];
 
 /// A hold that has not ended with its holder's work.
@@ -65,12 +65,12 @@ pub(super) struct AppliedEntry<'a> {
     machine: &'a Machine,
     command: &'a Command,
     outcome: &'a Outcome,
-    ender: Ender<'a>,
+    removal: Removal<'a>,
 }
 
 impl<'a> AppliedEntry<'a> {
     pub fn new(machine: &'a Machine, entry: &'a CommandEntry, outcome: &'a Outcome) -> Self {
-        AppliedEntry { machine, command: &entry.command, outcome, ender: Ender::of(entry) }
+        AppliedEntry { machine, command: &entry.command, outcome, removal: Removal::of(entry) }
     }
 
     /// The holds that it has ended, or reported as lost. Orderly releases are left out.
@@ -88,7 +88,8 @@ impl<'a> AppliedEntry<'a> {
                 None => self.loss(holder),
             };
             // etcd's clients release by revoking their lease, which would fill the log. Sessions do not.
-            if loss.is_some() || self.ender.usual == End::Revoked && holder.has_session() {
+            if loss.is_some() || self.removal.cause == RemovalCause::Revoke && holder.has_session()
+            {
                 ended.push(EndedHold {
                     name: queue_name(key).unwrap_or_default(),
                     loss,
@@ -120,41 +121,36 @@ impl<'a> AppliedEntry<'a> {
 
     /// Why it has removed `holder` from its queue. `None` if that was a release.
     fn loss(&self, holder: &PackedPlace) -> Option<Loss> {
-        self.loss_by_token().or(match self.ender.end_of(holder, self.machine.version()) {
-            End::Expired if self.ender.is_crash => Some(Loss::Crashed),
+        self.loss_by_token().or(match self.removal.end_of(holder, self.machine.version()) {
+            End::Expired if self.removal.cause == RemovalCause::Crash => Some(Loss::Crashed),
             End::Expired => Some(Loss::Expired),
             End::Forced => Some(Loss::Forced),
             End::ReleasedByOther => Some(Loss::ReleasedByOther),
             End::Deleted => Some(Loss::Deleted),
             End::Detached => Some(Loss::Detached),
-            End::Revoked => self.ender.is_other_user(holder).then_some(Loss::Revoked),
+            End::Revoked => self.removal.is_by_other_user(holder).then_some(Loss::Revoked),
             End::Released | End::Abandoned => None,
         })
     }
 
     /// Set if it has released the place with another client's token.
     fn loss_by_token(&self) -> Option<Loss> {
-        match self.command {
-            Command::Release(Release { forced: Some(_), .. })
-            | Command::ReleaseFrom(ReleaseFrom {
-                release: Release { forced: Some(_), .. }, ..
-            }) => Some(Loss::Forced),
-            _ => matches!(self.outcome.reply, Ok(Reply::ReleasedByOther))
-                .then_some(Loss::ReleasedByOther),
+        if let Command::Release(Release { forced: Some(_), .. }) = self.command {
+            return Some(Loss::Forced);
         }
+        matches!(self.outcome.reply, Ok(Reply::ReleasedByOther)).then_some(Loss::ReleasedByOther)
     }
 
     /// Whether a client's call has caused its changes, and not the passing of time.
     fn is_call(&self) -> bool {
-        (self.ender.usual != End::Expired || self.ender.is_crash)
-            && self.machine.given_up_holds().is_empty()
+        self.removal.cause != RemovalCause::Expiry && self.machine.given_up_holds().is_empty()
     }
 
     /// The user and the address of that client, as far as they are known.
     fn caller(&self) -> [Option<String>; 2] {
         let known =
             |text: &str| (self.is_call() && !text.is_empty()).then(|| escaped(text.as_bytes()));
-        [self.ender.user, self.ender.client].map(known)
+        [self.removal.user, self.removal.client].map(known)
     }
 
     pub fn log_holds(&self, ended: &[EndedHold<'_>]) {
@@ -246,14 +242,9 @@ impl<'a> AppliedEntry<'a> {
     /// Whether a deleted pair is a record of `once`, other than an unused start that its holder takes back.
     fn records_work(&self, pair: &Record) -> bool {
         let Some(job) = job_of(pair.key()) else { return false };
-        let fences = match self.command {
-            Command::Fenced(write) | Command::WriteFrom(WriteFrom { write, .. }) => {
-                &write.fences[..]
-            }
-            _ => &[],
-        };
+        let is_earlier_hold = |it: &Fence| it.name == job && it.token < pair.create_revision();
         let is_own_start = pair.version() == 1
-            && fences.iter().any(|fence| fence.name == job && fence.token < pair.create_revision());
+            && matches!(self.command, Command::Write(write) if write.all_fences().any(is_earlier_hold));
         let is_place =
             names_lease(pair.key(), pair.lease()) || names_request(pair.key(), pair.lease());
         !is_own_start && !is_place && Expectation::job_of(pair.key()).is_none()

@@ -36,9 +36,9 @@ use holdfast_forwarding::proposals::calls::Answer;
 use holdfast_mvcc::{Put, Record, RecordParts, Txn, TxnOp};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
-    Command, Enqueue, Enter, Join, JoinKind, JoinWithClaim, KvWrite, Machine, PlaceInfo, Principal,
-    QueueKey, Rejection, Restoration, Right, SessionAction, SessionCommand, SessionRejection, Want,
-    WriteFrom, names_lease, queue_key, queue_name,
+    Command, Enter, KeyCreator, KvWrite, Machine, PlaceInfo, Principal, QueueKey, Rejection,
+    Restoration, Right, SessionAction, SessionCommand, SessionRejection, Want, names_lease,
+    queue_key, queue_name,
 };
 
 /// The id of a guard's request, and the epoch of its session.
@@ -75,41 +75,27 @@ impl<'a> Attempt<'a> {
     /// `None` if `command` takes no lock.
     fn of(command: &'a Command) -> Option<Attempt<'a>> {
         let mut attempt = Attempt::default();
-        match command {
-            Command::Enqueue(enqueue) | Command::Join(Join { enqueue, .. }) => {
-                attempt.add_enqueue(enqueue);
+        match command.key_creator()? {
+            KeyCreator::Join(join) => {
+                attempt.add_key(&join.name, join.key());
+                attempt.leases.push(join.lease);
             }
-            Command::JoinWithClaim(join) => attempt.add_enqueue(join.enqueue()),
-            Command::Session(SessionCommand {
-                lease, action: SessionAction::Enter(enter), ..
-            }) => {
+            KeyCreator::Enter { lease, enter, .. } => {
                 for Want { name, .. } in &enter.wants {
-                    attempt.add_key(name, enter.key(*lease, name));
+                    attempt.add_key(name, enter.key(lease, name));
                 }
             }
-            Command::Put(put) => attempt.add_put(put, false),
-            Command::Txn(txn) => attempt.add_txn(txn, false),
-            Command::Fenced(fenced)
-            | Command::WriteFrom(WriteFrom { write: fenced, .. })
-            | Command::FencedShared { write: WriteFrom { write: fenced, .. }, .. } => {
-                match &fenced.write {
-                    KvWrite::Put(put) => attempt.add_put(put, false),
-                    KvWrite::Txn(txn) => attempt.add_txn(txn, false),
-                    KvWrite::DeleteRange(_) | KvWrite::DeleteData(_) => {}
-                }
-            }
-            _ => {}
+            KeyCreator::Write(write) => match &write.op {
+                KvWrite::Put(put) => attempt.add_put(put, false),
+                KvWrite::Txn(txn) => attempt.add_txn(txn, false),
+                KvWrite::DeleteRange(_) | KvWrite::DeleteData(_) => {}
+            },
         }
         (!attempt.queues.is_empty() || !attempt.unguarded.is_empty()).then_some(attempt)
     }
 
     fn add_key(&mut self, name: &'a [u8], key: Bytes) {
         self.queues.entry(name).or_default().push(key);
-    }
-
-    fn add_enqueue(&mut self, enqueue: &'a Enqueue) {
-        self.add_key(&enqueue.name, enqueue.key());
-        self.leases.push(enqueue.lease);
     }
 
     fn add_txn(&mut self, txn: &'a Txn, is_conditional: bool) {
@@ -162,17 +148,14 @@ impl<'a> Attempt<'a> {
 
 /// Whether `command` does not wait, and comes from a live lease or session. `apply` rejects other tries with the reason.
 fn is_valid_try(machine: &Machine, command: &Command) -> bool {
-    match command {
-        Command::Join(join)
-        | Command::JoinWithClaim(JoinWithClaim { join: JoinKind::Join(join), .. }) => {
-            join.only_if_free && machine.leases().contains(join.enqueue.lease)
-        }
-        Command::Session(SessionCommand { lease, epoch, action: SessionAction::Enter(enter) }) => {
+    match command.key_creator() {
+        Some(KeyCreator::Join(join)) => join.only_if_free && machine.leases().contains(join.lease),
+        Some(KeyCreator::Enter { lease, epoch, enter }) => {
             enter.only_if_free
-                && machine.session(*lease).is_some_and(|it| it.epoch == *epoch && !it.is_absent)
-                && machine.request(*lease, enter.id).is_none()
+                && machine.session(lease).is_some_and(|it| it.epoch == epoch && !it.is_absent)
+                && machine.request(lease, enter.id).is_none()
         }
-        _ => false,
+        Some(KeyCreator::Write(_)) | None => false,
     }
 }
 

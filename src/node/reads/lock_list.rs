@@ -201,11 +201,11 @@ mod tests {
         let lease = 1 + random.below(LEASES) as i64;
         let key = format!("{}{}/{lease}", random.pick(&["a", "b", "b", "c"]), random.below(names));
         match random.below(400) {
-            0 => Command::LeaseRevoke { id: LeaseId(lease) },
+            0 => Command::revoke(LeaseId(lease)),
             1..20 => grant(lease, 60),
-            20..100 => Command::DeleteRange(delete(one(&key))),
-            100..200 => Command::Put(put(&key, "detached")),
-            _ => Command::Put(put_on(&key, "", lease)),
+            20..100 => Command::delete(delete(one(&key))),
+            100..200 => Command::put(put(&key, "detached")),
+            _ => Command::put(put_on(&key, "", lease)),
         }
     }
 

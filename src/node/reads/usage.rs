@@ -199,8 +199,8 @@ mod tests {
         member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
         for lease in 1..=600 {
             member.ok(grant(lease, 60));
-            member.ok(Command::Put(put_on(&format!("lock-{lease}/1"), "", 1)));
-            member.ok(Command::Put(put_on(&format!("data-{lease}"), "", lease)));
+            member.ok(Command::put(put_on(&format!("lock-{lease}/1"), "", 1)));
+            member.ok(Command::put(put_on(&format!("data-{lease}"), "", lease)));
         }
         // The last lease does not exist, like one that has ended since the list was made.
         let mut walk = Walk { leases: (1..=601).map(LeaseId).collect(), after: None };

@@ -103,7 +103,7 @@ fn replaces_state(operations: &[Operation]) -> bool {
 
 /// A value that fills a block of the engine.
 fn large_put(index: u64) -> Command {
-    Command::Put(put(&format!("large/{}", index % 3), &format!("{index:09}").repeat(1_000)))
+    Command::put(put(&format!("large/{}", index % 3), &format!("{index:09}").repeat(1_000)))
 }
 
 #[test]
@@ -208,10 +208,10 @@ fn misreads_while_reopening_yield_no_wrong_state() {
 fn crashes_while_deleting_in_steps_lose_nothing() {
     let command = |index| match index {
         // Enough for two steps and a rest.
-        2..=36 => Some(Command::Put(put(&format!("long/{index}{}", "k".repeat(128 << 10)), ""))),
+        2..=36 => Some(Command::put(put(&format!("long/{index}{}", "k".repeat(128 << 10)), ""))),
         37 => {
             let range = KeyRange::prefix(b"long/");
-            Some(Command::DeleteRange(DeleteRange { range, prev_kv: false }))
+            Some(Command::delete(DeleteRange { range, prev_kv: false }))
         }
         _ => None,
     };

@@ -31,7 +31,7 @@ use holdfast_state_machine::{Command, Machine};
 fn large_state() -> Member {
     let mut member = Member::new();
     for n in 0..400 {
-        member.apply(Command::Put(put(&format!("k{n}"), &"v".repeat(25_000 + n))));
+        member.apply(Command::put(put(&format!("k{n}"), &"v".repeat(25_000 + n))));
     }
     member
 }

@@ -24,7 +24,7 @@ use holdfast_lock::inspect::locks;
 use holdfast_lock::release;
 use holdfast_node::{Caller, Node, Platform};
 use holdfast_sled_store::MemoryEngines;
-use holdfast_state_machine::{Force, Release, ReleaseFrom};
+use holdfast_state_machine::{Force, Release};
 
 /// A forked child of the test can keep the input open, so the parent is checked too.
 const PARENT_INTERVAL: Duration = Duration::from_millis(100);
@@ -93,9 +93,8 @@ async fn take(node: &Node, hex: &str) -> Result<(), Failure> {
     }
     for holder in queue.iter().filter(|place| place.holds) {
         let forced = Some(Force { by: "the test".to_owned(), reason: "taken away".to_owned() });
-        let release =
-            Release { name: name.clone(), token: holder.record.create_revision(), forced };
-        let release = ReleaseFrom { release, lease: LeaseId::NONE, client: String::new() };
+        let (token, client) = (holder.record.create_revision(), Some(String::new()));
+        let release = Release { name: name.clone(), token, forced, lease: LeaseId::NONE, client };
         release::release(node, Caller::default(), release).await?;
     }
     Ok(())

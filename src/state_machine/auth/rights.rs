@@ -8,9 +8,8 @@ use bytes::Bytes;
 use super::spans::{Spans, Union};
 use super::{Auth, AuthChange, AuthRejection, Principal, ROOT, User};
 use crate::{
-    AlarmAction, Command, CommandEntry, Ending, Enqueue, Fence, Join, KvWrite, LeaseTable, Note,
-    Proclaim, Rejection, Release, ReleaseFrom, ReleaseHold, RequestRelease, SessionAction,
-    SessionCommand, WriteFrom, queue_key, queue_range,
+    AlarmAction, Command, CommandEntry, Join, KvWrite, LeaseTable, Note, Proclaim, Rejection,
+    Release, ReleaseHold, RequestRelease, SessionAction, SessionCommand, Write, queue_range,
 };
 use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_mvcc::{DeleteRange, Put, Txn, TxnOp};
@@ -154,20 +153,19 @@ impl Checker<'_> {
         })
     }
 
-    fn fenced(&self, fences: &[Fence], write: &KvWrite, leases: Leases<'_>) -> CheckResult {
-        fences.iter().try_for_each(|fence| self.queue(Right::Read, &fence.name))?;
-        match write {
+    fn write(&self, write: &Write, leases: Leases<'_>) -> CheckResult {
+        write.all_fences().try_for_each(|fence| self.queue(Right::Read, &fence.name))?;
+        match &write.op {
             KvWrite::Put(put) => self.put(put, leases),
             KvWrite::DeleteRange(delete) | KvWrite::DeleteData(delete) => self.delete(delete),
             KvWrite::Txn(txn) => self.txn(txn, leases),
         }
     }
 
-    fn enqueue(&self, enqueue: &Enqueue, leases: Leases<'_>) -> CheckResult {
-        let Enqueue { name, lease, .. } = enqueue;
-        self.key(Right::Write, &queue_key(name, *lease))?;
-        self.queue(Right::Read, name)?;
-        self.change_lease(leases, *lease)
+    fn join(&self, join: &Join, leases: Leases<'_>) -> CheckResult {
+        self.key(Right::Write, &join.key())?;
+        self.queue(Right::Read, &join.name)?;
+        self.change_lease(leases, join.lease)
     }
 }
 
@@ -255,33 +253,14 @@ impl Auth {
         let principal = entry.principal.as_ref();
         let access = || self.access(principal).map(Access::checker);
         // Any other user may grant leases, and revoke plain ones without keys.
-        let changes_lease = matches!(
-            entry.command,
-            Command::LeaseGrant { .. }
-                | Command::LeaseGrantForLock { .. }
-                | Command::LeaseRevoke { .. }
-                | Command::Session(SessionCommand {
-                    action: SessionAction::Open { .. } | SessionAction::Attach { .. },
-                    ..
-                })
-        );
-        if changes_lease
-            && self.user(entry.user()).is_some_and(|it| it.may_back_up && it.roles.is_empty())
-        {
-            return Err(AuthRejection::PermissionDenied.into());
-        }
+        let refuse_backup_user = || match self.user(entry.user()) {
+            Some(user) if user.may_back_up && user.roles.is_empty() => {
+                Err(AuthRejection::PermissionDenied)
+            }
+            _ => Ok(()),
+        };
         match &entry.command {
-            Command::Put(put) => access()?.put(put, leases),
-            Command::DeleteRange(delete) => access()?.delete(delete),
-            Command::Txn(txn) => access()?.txn(txn, leases),
-            Command::Fenced(fenced) | Command::WriteFrom(WriteFrom { write: fenced, .. }) => {
-                access()?.fenced(&fenced.fences, &fenced.write, leases)
-            }
-            Command::FencedShared { shared, write: WriteFrom { write: fenced, .. } } => {
-                let access = access()?;
-                shared.iter().try_for_each(|fence| access.queue(Right::Read, &fence.name))?;
-                access.fenced(&fenced.fences, &fenced.write, leases)
-            }
+            Command::Write(write) => access()?.write(write, leases),
             // The session's user is checked in addition, which stands for the rights on the other keys of its lease.
             Command::Session(SessionCommand { lease, action, .. }) => match action {
                 SessionAction::Detach => Ok(()),
@@ -294,20 +273,23 @@ impl Auth {
                 }
                 SessionAction::Relax(relax) => access()?.key(Right::Write, &relax.key(*lease)),
                 SessionAction::Close => access()?.change_lease(leases, *lease),
-                SessionAction::Open { .. }
-                | SessionAction::Attach { .. }
-                | SessionAction::RememberLogin { .. }
-                | SessionAction::RememberLoginAt { .. }
-                | SessionAction::Leave { .. } => access().map(drop),
+                SessionAction::Open { .. } | SessionAction::Attach { .. } => {
+                    refuse_backup_user()?;
+                    access().map(drop)
+                }
+                SessionAction::RememberLogin { .. } | SessionAction::Leave { .. } => {
+                    access().map(drop)
+                }
             },
-            Command::LeaseGrant { .. } | Command::LeaseGrantForLock { .. } => {
+            Command::LeaseGrant { .. } => {
+                refuse_backup_user()?;
                 self.check_user(principal)
             }
-            Command::LeaseRevoke { id } => access()?.change_lease(leases, *id),
-            Command::Enqueue(enqueue) | Command::Join(Join { enqueue, .. }) => {
-                access()?.enqueue(enqueue, leases)
+            Command::LeaseRevoke { id, .. } => {
+                refuse_backup_user()?;
+                access()?.change_lease(leases, *id)
             }
-            Command::JoinWithClaim(claimed) => access()?.enqueue(claimed.enqueue(), leases),
+            Command::Join(join) => access()?.join(join, leases),
             Command::Leave { key, .. }
             | Command::Withdraw { key, .. }
             | Command::Proclaim(Proclaim { key, .. }) => {
@@ -315,15 +297,10 @@ impl Auth {
                 access.key(Right::Read, key)?;
                 access.key(Right::Write, key)
             }
-            Command::Ending(Ending::Call { call, .. }) => {
-                let (command, principal) = (call.without_client(), principal.cloned());
-                self.check(&CommandEntry { command, principal, ..*entry }, leases)
-            }
             // It changes only rows of its own user.
-            Command::Ending(Ending::GivenUp(_)) => access().map(drop),
-            Command::Unlock { key } => access()?.key(Right::Write, key),
+            Command::ReportLosses(_) => access().map(drop),
+            Command::Unlock { key, .. } => access()?.key(Right::Write, key),
             Command::Release(Release { name, .. })
-            | Command::ReleaseFrom(ReleaseFrom { release: Release { name, .. }, .. })
             | Command::ReleaseHold(ReleaseHold { name, .. })
             | Command::Note(Note::Exit { name, .. })
             | Command::RequestRelease(RequestRelease { name, .. }) => {

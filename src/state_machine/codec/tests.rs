@@ -117,7 +117,7 @@ fn transactions_nested_too_deep_are_refused() {
         for _ in 1..depth {
             txn = Txn { success: vec![TxnOp::Txn(txn)], ..empty() };
         }
-        entry(Command::Txn(txn)).encode()
+        entry(Command::txn(txn)).encode()
     };
     CommandEntry::decode(1, &nested(MAX_TXN_DEPTH)).unwrap();
     CommandEntry::decode(1, &nested(MAX_TXN_DEPTH + 1)).unwrap_err();
@@ -140,7 +140,7 @@ fn an_entry_with_too_many_numbers_is_detected_before_it_is_proposed() {
     let ranges = |count: usize| {
         let range = TxnOp::Range(Range::all(KeyRange::One(Bytes::from_static(b"k"))));
         let txn = Txn { compares: vec![], success: vec![range; count], failure: vec![] };
-        entry(Command::Txn(txn))
+        entry(Command::txn(txn))
     };
     // The first is larger than what is accepted without decoding it.
     for (count, decodable) in [(700_000, true), (1_000_000, false)] {

@@ -22,10 +22,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Places;
-use super::key::queue_key;
+use super::{Places, Removal};
 use crate::apply::Edit;
-use crate::{Enqueue, Join, Rejection, Release, Reply, codec, schema};
+use crate::{Rejection, Release, Reply, codec, schema};
 use holdfast_base::mutant;
 use holdfast_mvcc::Record;
 use holdfast_sled_store::Batch;
@@ -63,41 +62,15 @@ impl Claim {
     }
 }
 
-/// Joins a queue, with a claim that the call can withdraw.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinWithClaim {
-    pub claim: Claim,
-    pub join: JoinKind,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum JoinKind {
-    Enqueue(Enqueue),
-    Join(Join),
-    /// For a caller of etcd's services, of which only the address is known.
-    EnqueueFrom {
-        enqueue: Enqueue,
-        client: String,
-    },
-}
-
-impl JoinWithClaim {
-    pub fn enqueue(&self) -> &Enqueue {
-        match &self.join {
-            JoinKind::Enqueue(enqueue)
-            | JoinKind::Join(Join { enqueue, .. })
-            | JoinKind::EnqueueFrom { enqueue, .. } => enqueue,
-        }
-    }
-}
-
 /// Releases one hold of the place with this token.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReleaseHold {
     pub name: Bytes,
     pub token: i64,
     /// Not empty.
     pub hold: String,
+    /// The caller's address; empty if it is unknown.
+    pub client: String,
 }
 
 impl Places {
@@ -117,7 +90,29 @@ impl Places {
         }
     }
 
-    fn add_claim(&mut self, key: &Bytes, created: bool, claim: &Claim, batch: &mut Batch) {
+    /// Rejects `claim` if it would add a named hold to a key that has the maximum number.
+    pub(super) fn check_hold_limit(&self, key: &[u8], claim: &Claim) -> Result<(), Rejection> {
+        if !claim.hold.is_empty()
+            && let Some(claims) = self.claims.get(key)
+        {
+            let holds: BTreeSet<&str> = claims.iter().map(|claim| &claim.hold[..]).collect();
+            if holds.len() >= MAX_CLAIMS && !holds.contains(&claim.hold[..]) {
+                return Err(Rejection::TooManyHolds(MAX_CLAIMS));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_claim(
+        &mut self,
+        key: &Bytes,
+        created: bool,
+        claim: &Claim,
+        batch: &mut Batch,
+    ) {
+        if mutant::is("claims-uncounted") {
+            return;
+        }
         let claim = claim.clone().on_key(created);
         if claim.call == CREATOR {
             return;
@@ -135,35 +130,14 @@ impl Places {
 }
 
 impl Edit<'_> {
-    pub fn join_with_claim(&mut self, claimed: &JoinWithClaim) -> Result<Reply, Rejection> {
-        let JoinWithClaim { claim, join } = claimed;
-        let Enqueue { name, lease, .. } = claimed.enqueue();
-        if !claim.hold.is_empty()
-            && let Some(claims) = self.places.claims.get(&queue_key(name, *lease)[..])
-        {
-            let holds: BTreeSet<&str> = claims.iter().map(|claim| &claim.hold[..]).collect();
-            if holds.len() >= MAX_CLAIMS && !holds.contains(&claim.hold[..]) {
-                return Err(Rejection::TooManyHolds(MAX_CLAIMS));
-            }
-        }
-        let reply = match join {
-            JoinKind::Enqueue(enqueue) => Reply::Enqueued(self.enqueue(enqueue)?),
-            JoinKind::Join(join) => self.join(join)?,
-            JoinKind::EnqueueFrom { enqueue, client } => {
-                Reply::Enqueued(self.enqueue_from(enqueue, client)?)
-            }
-        };
-        if mutant::is("claims-uncounted") {
-            return Ok(reply);
-        }
-        if let Reply::Enqueued(queued) = &reply {
-            self.places.add_claim(&queued.key, queued.created, claim, self.writer.batch());
-        }
-        Ok(reply)
-    }
-
     /// Withdraws a claim. Has no effect if it is repeated, or if the key was deleted meanwhile.
-    pub fn withdraw(&mut self, key: &Bytes, create_revision: i64, claim: &Claim) -> Reply {
+    pub fn withdraw(
+        &mut self,
+        key: &Bytes,
+        create_revision: i64,
+        claim: &Claim,
+        removal: Removal<'_>,
+    ) -> Reply {
         let existing = self.writer.get(key);
         let Some(record) = existing.filter(|it| it.create_revision() == create_revision) else {
             return Reply::Left(false);
@@ -171,21 +145,21 @@ impl Edit<'_> {
         match self.remove_claims(&record, |it| it == claim) {
             Some(reply) => reply,
             None => {
-                self.delete_place(record);
+                self.delete_place(record, removal);
                 Reply::Left(true)
             }
         }
     }
 
-    pub fn release_hold(&mut self, release: &ReleaseHold) -> Reply {
-        let ReleaseHold { name, token, hold } = release;
+    pub fn release_hold(&mut self, release: &ReleaseHold, removal: Removal<'_>) -> Reply {
+        let ReleaseHold { name, token, hold, .. } = release;
         let place = self.queues.at(name, *token);
         let record = place.and_then(|(_, key)| self.writer.get(key));
         let record = record.filter(|record| self.places.may_be_released(record));
         let Some(record) = record else { return Reply::Left(false) };
         match self.remove_claims(&record, |it| it.hold == *hold) {
             Some(reply) => reply,
-            None => self.release(&Release { name: name.clone(), token: *token, forced: None }),
+            None => self.release(&Release::new(name.clone(), *token), removal),
         }
     }
 

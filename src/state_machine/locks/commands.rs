@@ -5,14 +5,13 @@
 
 use bytes::Bytes;
 
-use super::key::{queue_key, queue_name};
+use super::key::queue_name;
 use super::{
-    ForcedRelease, JoiningClient, PackedPlace, Place, PlaceInfo, ReleaseRequest, Releaser,
+    ForcedRelease, JoiningClient, PackedPlace, Place, PlaceInfo, ReleaseRequest, Releaser, Removal,
 };
 use crate::apply::Edit;
 use crate::{
-    Effect, Enqueue, Enqueued, Fence, Force, Join, Proclaim, Rejection, Release, ReleaseFrom,
-    Reply, RequestRelease,
+    Effect, Enqueued, Fence, Force, Join, Proclaim, Rejection, Release, Reply, RequestRelease,
 };
 use holdfast_base::mutant;
 use holdfast_mvcc::Record;
@@ -22,13 +21,42 @@ use holdfast_mvcc::Record;
 pub const OWNED_LEASES_SINCE: u32 = 7;
 
 impl Edit<'_> {
-    pub fn enqueue(&mut self, enqueue: &Enqueue) -> Result<Enqueued, Rejection> {
-        let Enqueue { name, lease, value, rewrite } = enqueue;
-        let Some(held) = self.leases.get(*lease) else {
-            return Err(Rejection::LeaseNotFound(*lease));
+    pub fn join(&mut self, join: &Join) -> Result<Reply, Rejection> {
+        let key = join.key();
+        if let Some(claim) = &join.claim {
+            self.places.check_hold_limit(&key, claim)?;
+        }
+        let Some(lease) = self.leases.get(join.lease) else {
+            return Err(Rejection::LeaseNotFound(join.lease));
         };
-        let lease_ttl_seconds = held.ttl_seconds;
-        let key = queue_key(name, *lease);
+        if join.only_if_free && self.holders(&join.name).would_wait(&key) {
+            return Ok(Reply::Busy);
+        }
+        let queued = self.enqueue(join, key, lease.ttl_seconds)?;
+        self.store_client(join, &queued);
+        // A new address alone has no effect, because no call waits for one.
+        if join.owner.is_some() {
+            self.effects.push(Effect::PlaceChanged { key: queued.key.clone() });
+        }
+        if let Some(claim) = &join.claim {
+            self.places.add_claim(&queued.key, queued.created, claim, self.writer.batch());
+        }
+        Ok(Reply::Enqueued(queued))
+    }
+
+    /// Creates the key of `join`, or finds it.
+    fn enqueue(
+        &mut self,
+        join: &Join,
+        key: Bytes,
+        lease_ttl_seconds: i64,
+    ) -> Result<Enqueued, Rejection> {
+        let Join { name, lease, value, rewrite, .. } = join;
+        let client = JoiningClient {
+            owner: join.owner.as_deref().unwrap_or_default(),
+            address: join.client.as_deref().unwrap_or_default(),
+            owns_lease: join.owns_lease,
+        };
         let existing = self.writer.get(&key);
         let created = existing.is_none();
         let record = match existing {
@@ -36,30 +64,60 @@ impl Edit<'_> {
                 return Err(Rejection::Detached(*lease));
             }
             Some(record) if *rewrite && record.value() != value => {
-                self.write(&key, value, *lease, Some(record))
+                self.write(&key, value, *lease, Some(record), client)
             }
             Some(record) => record,
-            None => self.write(&key, value, *lease, None),
+            None => self.write(&key, value, *lease, None, client),
         };
         let first = self.holders(name).has_turn(&key);
         let create_revision = record.create_revision();
         Ok(Enqueued { key, create_revision, created, first, lease_ttl_seconds })
     }
 
-    pub fn leave(&mut self, key: &Bytes, create_revision: i64) -> Reply {
-        let existing = self.writer.get(key);
-        if mutant::is("leave-unchecked") {
-            return self.release_key(existing);
+    /// Stores the client of a place. If an earlier call created the place, perhaps through another member,
+    /// its timestamps are kept.
+    fn store_client(&mut self, join: &Join, queued: &Enqueued) {
+        let Join { owner, client, owns_lease, .. } = join;
+        // `join_queue` stores the client of a place that it registers.
+        let is_stored = queued.created && self.places.has_registrations;
+        if is_stored || owner.is_none() && client.is_none() {
+            return;
         }
-        self.release_key(existing.filter(|it| it.create_revision() == create_revision))
+        let client = client.as_deref().unwrap_or_default();
+        let is_known = self.places.update(&queued.key, self.writer.batch(), |info| {
+            if let Some(owner) = owner {
+                owner.clone_into(&mut info.owner);
+            }
+            client.clone_into(&mut info.client);
+        });
+        if is_known {
+            return;
+        }
+        let info = PlaceInfo {
+            owner: owner.clone().unwrap_or_default(),
+            client: client.to_owned(),
+            owns_lease: *owns_lease,
+            joined_at: self.now,
+            granted_at: queued.first.then_some(self.now),
+            ..PlaceInfo::default()
+        };
+        self.places.insert(queued.key.clone(), info, self.writer.batch());
     }
 
-    pub fn unlock(&mut self, key: &Bytes) -> Reply {
+    pub fn leave(&mut self, key: &Bytes, create_revision: i64, removal: Removal<'_>) -> Reply {
+        let existing = self.writer.get(key);
+        if mutant::is("leave-unchecked") {
+            return self.release_key(existing, removal);
+        }
+        self.release_key(existing.filter(|it| it.create_revision() == create_revision), removal)
+    }
+
+    pub fn unlock(&mut self, key: &Bytes, removal: Removal<'_>) -> Reply {
         let existing = self.writer.get(key);
         if mutant::is("unlock-unchecked") {
-            return self.release_key(existing);
+            return self.release_key(existing, removal);
         }
-        self.release_key(existing.filter(|record| self.places.may_be_released(record)))
+        self.release_key(existing.filter(|record| self.places.may_be_released(record)), removal)
     }
 
     pub fn proclaim(&mut self, proclaim: &Proclaim) -> Result<Reply, Rejection> {
@@ -81,7 +139,7 @@ impl Edit<'_> {
             return Ok(Reply::Proclaimed(false));
         }
         let lease = record.lease();
-        self.write(key, value, lease, Some(record));
+        self.write(key, value, lease, Some(record), JoiningClient::default());
         Ok(Reply::Proclaimed(true))
     }
 
@@ -95,112 +153,52 @@ impl Edit<'_> {
     }
 
     /// Deletes the pair, if there is one.
-    fn release_key(&mut self, record: Option<Record>) -> Reply {
+    fn release_key(&mut self, record: Option<Record>, removal: Removal<'_>) -> Reply {
         let found = record.is_some();
         if let Some(record) = record {
             self.report_release(&record);
             match self.version.number >= OWNED_LEASES_SINCE {
-                true => self.delete_place(record),
-                false => self.delete(record),
+                true => self.delete_place(record, removal),
+                false => self.delete(record, removal),
             }
         }
         Reply::Left(found)
     }
 
-    pub fn join(&mut self, join: &Join) -> Result<Reply, Rejection> {
-        let Join { enqueue, owner, client, session, only_if_free } = join;
-        let Enqueue { name, lease, .. } = enqueue;
-        if !self.leases.contains(*lease) {
-            return Err(Rejection::LeaseNotFound(*lease));
-        }
-        let key = queue_key(name, *lease);
-        if *only_if_free && self.holders(name).would_wait(&key) {
-            return Ok(Reply::Busy);
-        }
-        self.joining_client =
-            JoiningClient { owner: owner.clone(), client: client.clone(), session: *session };
-        let queued = self.enqueue(enqueue)?;
-        self.store_client(&queued, Some(owner), client, *session);
-        self.effects.push(Effect::PlaceChanged { key: queued.key.clone() });
-        Ok(Reply::Enqueued(queued))
-    }
-
-    /// Joins a queue for a caller of etcd's services. The lease outlives the place. Unlike [`Edit::join`] this has no
-    /// [`Effect::PlaceChanged`], because no call waits for a change of the address.
-    pub fn enqueue_from(&mut self, enqueue: &Enqueue, client: &str) -> Result<Enqueued, Rejection> {
-        self.joining_client =
-            JoiningClient { client: client.to_owned(), ..JoiningClient::default() };
-        let queued = self.enqueue(enqueue)?;
-        self.store_client(&queued, None, client, false);
-        Ok(queued)
-    }
-
-    /// Stores the client of a place. If an earlier call created the place, perhaps through another member,
-    /// its timestamps are kept. Its owner is also kept if `owner` is `None`.
-    fn store_client(
-        &mut self,
-        queued: &Enqueued,
-        owner: Option<&str>,
-        client: &str,
-        session: bool,
-    ) {
-        if queued.created && self.places.has_registrations {
-            // `join_queue` stored the client when it created the place.
-            return;
-        }
-        let is_known = self.places.update(&queued.key, self.writer.batch(), |info| {
-            if let Some(owner) = owner {
-                owner.clone_into(&mut info.owner);
-            }
-            client.clone_into(&mut info.client);
-        });
-        if is_known {
-            return;
-        }
-        let info = PlaceInfo {
-            owner: owner.unwrap_or_default().to_owned(),
-            client: client.to_owned(),
-            session,
-            joined_at: self.now,
-            granted_at: queued.first.then_some(self.now),
-            ..PlaceInfo::default()
-        };
-        self.places.insert(queued.key.clone(), info, self.writer.batch());
-    }
-
-    /// Releases a place. A forced release also ends a place whose key has lost its lease.
-    pub fn release(&mut self, release: &Release) -> Reply {
-        self.release_as(release, None)
-    }
-
-    /// As [`Edit::release`], but a release by a client that does not own the place is recorded like a forced
-    /// one.
-    pub fn release_from(&mut self, from: &ReleaseFrom) -> Reply {
-        let ReleaseFrom { release, lease, client } = from;
-        let place = self.queues.at(&release.name, release.token);
+    /// Releases a place. A forced release also ends a place whose key has lost its lease. A release by a client that does
+    /// not own the place is recorded like a forced one.
+    pub fn release(&mut self, release: &Release, removal: Removal<'_>) -> Reply {
+        let Release { name, token, forced, lease, client } = release;
+        let Some(client) = client else { return self.release_as(release, None, removal) };
+        let place = self.queues.at(name, *token);
         let info = place.and_then(|(_, key)| self.places.info(key));
         let is_own = info.is_none_or(|info| info.belongs_to(*lease, client, self.user));
-        if mutant::is("release-unrecorded") && release.forced.is_none() {
-            return self.release(release);
+        if mutant::is("release-unrecorded") && forced.is_none() {
+            return self.release_as(release, None, removal);
         }
-        if release.forced.is_none() && is_own {
-            return self.release(release);
+        if forced.is_none() && is_own {
+            return self.release_as(release, None, removal);
         }
-        let by_force = release.forced.is_some();
+        let by_force = forced.is_some();
         let releaser = Releaser { user: self.user.to_owned(), client: client.clone(), by_force };
-        let forced = release.forced.clone().unwrap_or_else(|| Force {
+        let forced = forced.clone().unwrap_or_else(|| Force {
             by: String::new(),
             reason: "another client released it".to_owned(),
         });
-        let release = Release { forced: Some(forced), ..release.clone() };
-        match self.release_as(&release, Some(releaser)) {
+        let release = Release { forced: Some(forced), ..Release::new(name.clone(), *token) };
+        match self.release_as(&release, Some(releaser), removal) {
             Reply::Left(true) if !by_force => Reply::ReleasedByOther,
             reply => reply,
         }
     }
 
-    fn release_as(&mut self, release: &Release, releaser: Option<Releaser>) -> Reply {
-        let Release { name, token, forced } = release;
+    fn release_as(
+        &mut self,
+        release: &Release,
+        releaser: Option<Releaser>,
+        removal: Removal<'_>,
+    ) -> Reply {
+        let Release { name, token, forced, .. } = release;
         let place = self.queues.at(name, *token);
         let record = place.and_then(|(_, key)| self.writer.get(key));
         let is_releasable =
@@ -223,25 +221,25 @@ impl Edit<'_> {
             self.places.record_release(forced, *self.version, self.writer.batch());
         }
         self.report_release(&record);
-        self.delete_place(record);
+        self.delete_place(record, removal);
         Reply::Left(true)
     }
 
     /// Deletes the key of a place, and revokes the lease if it was created for the place. If another key is
     /// attached to that lease, the lease is kept: the client may have taken a second lock with it, and the
     /// caller may have no right to release that.
-    pub fn delete_place(&mut self, record: Record) {
+    pub fn delete_place(&mut self, record: Record, removal: Removal<'_>) {
         let info = self.places.by_key.get(record.key());
-        let is_session =
+        let owns_lease =
             info.is_some_and(PackedPlace::owns_lease) && self.places.is_attached(&record);
         let mut is_only_key = self.leases.keys(record.lease()).nth(1).is_none();
         if mutant::is("release-ends-other-locks") {
             is_only_key = true;
         }
-        if is_session && is_only_key {
-            self.end_leases([record.lease()]);
+        if owns_lease && is_only_key {
+            self.end_leases([record.lease()], removal);
         } else {
-            self.delete(record);
+            self.delete(record, removal);
         }
     }
 

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::{
-    ENDINGS_SINCE, Ender, GiveUpCause, GivenUpHold, LockHistory, OWNED_LEASES_SINCE, PackedPlace,
-    PlaceInfo, PlaceRole, ReleaseRequest, queue_name,
+    ENDINGS_SINCE, GiveUpCause, GivenUpHold, LockHistory, OWNED_LEASES_SINCE, PackedPlace,
+    PlaceInfo, PlaceRole, ReleaseRequest, Removal, queue_name,
 };
 use crate::apply::Edit;
 use crate::{Machine, NOTES_SINCE, OWNERS_SINCE};
@@ -47,7 +47,7 @@ pub struct PastPlace {
     pub end: End,
     /// The caller that has ended it. With [`End::Expired`], its reason names a crash, a call without a lease, or why the
     /// holder gave up.
-    pub taker: Option<Taker>,
+    pub ended_by: Option<EndedBy>,
     pub release_request: Option<ReleaseRequest>,
 }
 
@@ -69,11 +69,18 @@ pub enum End {
 
 /// The client that has ended another client's place.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Taker {
+pub struct EndedBy {
     pub by: String,
     pub reason: String,
     pub user: String,
     pub client: String,
+}
+
+impl EndedBy {
+    /// The reason of [`End::Expired`] if a client has reported that the holder's process ended.
+    pub const CRASHED: &'static str = "crashed";
+    /// The reason of [`End::Expired`] if the server had created the lease, whose client may not know that it must renew it.
+    pub const NO_LEASE: &'static str = "no_lease";
 }
 
 /// A place, and the exit code of its job.
@@ -119,7 +126,8 @@ impl Row<'_> {
         if let Some(cause) = self.given_up {
             // Commands of earlier releases show this end as a loss too.
             place.end = End::Expired;
-            place.taker = Some(Taker { reason: cause.name().to_owned(), ..Taker::default() });
+            place.ended_by =
+                Some(EndedBy { reason: cause.name().to_owned(), ..EndedBy::default() });
         }
         (place, self.exit_code)
     }
@@ -186,7 +194,13 @@ fn name_hash(name: &[u8]) -> NameHash {
 
 impl Edit<'_> {
     /// Adds the place of `record`, which is leaving its queue, to the history.
-    pub(super) fn record_end(&mut self, record: &Record, packed: &PackedPlace, info: PlaceInfo) {
+    pub(super) fn record_end(
+        &mut self,
+        record: &Record,
+        packed: &PackedPlace,
+        info: PlaceInfo,
+        removal: Removal<'_>,
+    ) {
         let is_kept = self.version.number >= HISTORY_SINCE;
         let Some(name) = queue_name(record.key()).filter(|_| is_kept) else { return };
         let token = record.create_revision();
@@ -196,25 +210,24 @@ impl Edit<'_> {
         let forced = self.places.forced.back().map(|(_, forced)| forced);
         let forced = forced.filter(|it| it.token == token && it.at == self.now && it.name == name);
         let releaser = forced.and_then(|forced| forced.releaser.as_ref());
-        let end = match self.ender.usual {
-            _ if releaser.is_some_and(|it| !it.by_force) => End::ReleasedByOther,
-            _ if forced.is_some() => End::Forced,
-            _ if is_detached => End::Detached,
-            _ if has_endings => self.ender.end_of(packed, *self.version),
-            End::Deleted if !packed.uses_own_api(*self.version) => End::Released,
-            end => end,
+        let end = match forced {
+            Some(_) if releaser.is_some_and(|it| !it.by_force) => End::ReleasedByOther,
+            Some(_) => End::Forced,
+            None if is_detached => End::Detached,
+            None if has_endings => removal.end_of(packed, *self.version),
+            None => removal.end_by_own_client(packed, *self.version),
         };
-        let taker = forced.map(|forced| Taker {
+        let ended_by = forced.map(|forced| EndedBy {
             by: forced.by.clone(),
             reason: if end == End::Forced { forced.reason.clone() } else { String::new() },
             user: self.user.to_owned(),
             client: releaser.map(|it| it.client.clone()).unwrap_or_default(),
         });
-        let taker = taker.or_else(|| self.ender.taker(packed, end).filter(|_| has_endings));
+        let ended_by = ended_by.or_else(|| removal.ended_by(packed, end).filter(|_| has_endings));
         let had_no_lease =
-            end == End::Expired && info.session && self.version.number >= OWNED_LEASES_SINCE;
-        let no_lease = || Taker { reason: Ender::NO_LEASE.to_owned(), ..Taker::default() };
-        let taker = taker.or_else(|| had_no_lease.then(no_lease));
+            end == End::Expired && info.owns_lease && self.version.number >= OWNED_LEASES_SINCE;
+        let no_lease = || EndedBy { reason: EndedBy::NO_LEASE.to_owned(), ..EndedBy::default() };
+        let ended_by = ended_by.or_else(|| had_no_lease.then(no_lease));
         let only_waited = has_endings && self.places.is_partly_granted(packed);
         let place = PastPlace {
             lock: name_hash(name),
@@ -229,7 +242,7 @@ impl Edit<'_> {
             granted_at: info.granted_at.filter(|_| !only_waited),
             ended_at: self.now,
             end,
-            taker,
+            ended_by,
             release_request: info.release_request,
         };
         let has_shares = self.version.number >= OWNERS_SINCE;

@@ -8,7 +8,7 @@
 //! it holds nothing, but still blocks the queue, as it does for the lock recipes of etcd's clients.
 
 use super::{
-    Ender, LASTING_SESSIONS_SINCE, Place, PlaceInfo, Places, Queues, Standing, queue_name,
+    LASTING_SESSIONS_SINCE, Place, PlaceInfo, Places, Queues, Removal, Standing, queue_name,
 };
 use crate::apply::Edit;
 use crate::{Effect, Machine};
@@ -104,8 +104,7 @@ impl Edit<'_> {
                 && (self.sessions.is_absent(lease)
                     || is_lasting && self.has_lost_rights(lease, share.id))
             {
-                self.ender = Ender::QUEUE;
-                self.delete_request(lease, share.id);
+                self.delete_request(lease, share.id, Removal::EVICTION);
                 return;
             }
             let Some(slot) = slot else { return };

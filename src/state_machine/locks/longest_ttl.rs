@@ -87,8 +87,8 @@ mod tests {
     /// Takes and releases the lock `name` on `day`.
     fn lock(member: &mut Member, day: u64, name: &str, ttl_seconds: i64) {
         member.apply_at(day * DAY_MS, grant(9, ttl_seconds));
-        member.ok(Command::Put(put_on(&format!("{name}/9"), "", 9)));
-        member.ok(Command::LeaseRevoke { id: LeaseId(9) });
+        member.ok(Command::put(put_on(&format!("{name}/9"), "", 9)));
+        member.ok(Command::revoke(LeaseId(9)));
     }
 
     fn longest(member: &Member) -> Option<(i64, String)> {
@@ -119,13 +119,13 @@ mod tests {
     fn sessions_and_moved_keys_count_but_data_does_not() {
         let mut member = with_sessions();
         member.ok(grant(4, 86_400));
-        member.ok(Command::Put(put_on("cache/entry", "", 4)));
+        member.ok(Command::put(put_on("cache/entry", "", 4)));
         assert_eq!(longest(&member), None);
         member.ok(enter(1, 1, &[(&"n".repeat(300), (1, 1))]));
         assert_eq!(longest(&member).unwrap().1, "n".repeat(MAX_NAME_BYTES));
         member.ok(grant(5, 5));
-        member.ok(Command::Put(put_on("moved/5", "", 5)));
-        member.ok(Command::Put(put_on("moved/5", "", 4)));
+        member.ok(Command::put(put_on("moved/5", "", 5)));
+        member.ok(Command::put(put_on("moved/5", "", 4)));
         assert_eq!(longest(&member), Some((86_400, "moved".into())));
     }
 

@@ -39,10 +39,10 @@ mod rw_mutex;
 mod sessions;
 mod shares;
 
-pub use claims::{Claim, JoinKind, JoinWithClaim, ReleaseHold};
+pub use claims::{Claim, ReleaseHold};
 pub use commands::OWNED_LEASES_SINCE;
-pub use endings::{ENDINGS_SINCE, Ender, Ending, EndingCall, GiveUpCause, GivenUpHold};
-pub use history::{End, HISTORY_SINCE, PastJob, PastPlace, Taker};
+pub use endings::{ENDINGS_SINCE, GiveUpCause, GivenUpHold, Removal, RemovalCause};
+pub use history::{End, EndedBy, HISTORY_SINCE, PastJob, PastPlace};
 pub use key::{names_lease, names_request, queue_key, queue_name, queue_range};
 pub use longest_ttl::LockTtl;
 pub use packed_place::{PackedPlace, PlaceRole};

@@ -93,7 +93,7 @@ impl NamePool {
             (IS_GRANTED, info.granted_at.is_some()),
             (IS_REGISTERED, registration.is_some()),
             (HAS_SHARE, share.is_some()),
-            (OWNS_LEASE, info.session),
+            (OWNS_LEASE, info.owns_lease),
             (IS_RETROACTIVE, registration.as_ref().is_some_and(|it| it.is_retroactive)),
             (SHARES_TOKEN, registration.as_ref().is_some_and(|it| it.shares_token)),
             (HAS_TURN, standing.has_turn),
@@ -149,7 +149,7 @@ impl PackedPlace {
         PlaceInfo {
             owner,
             client,
-            session: self.owns_lease(),
+            owns_lease: self.owns_lease(),
             joined_at: self.joined_at,
             granted_at: self.has(IS_GRANTED).then_some(self.granted_at),
             release_request: self.release_request().cloned(),
@@ -172,7 +172,7 @@ impl PackedPlace {
         self.has(IS_REGISTERED).then_some(self.lease)
     }
 
-    /// [`PlaceInfo::session`].
+    /// [`PlaceInfo::owns_lease`].
     pub fn owns_lease(&self) -> bool {
         self.has(OWNS_LEASE)
     }

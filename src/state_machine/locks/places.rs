@@ -35,7 +35,7 @@ pub struct PlaceInfo {
     pub client: String,
     /// Whether the lease was created for this place. It is then revoked when the place is released, unless
     /// another key is attached to it.
-    pub session: bool,
+    pub owns_lease: bool,
     pub joined_at: Timestamp,
     pub granted_at: Option<Timestamp>,
     pub release_request: Option<ReleaseRequest>,

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::key::{is_attached_v0, names_lease, names_request, parse_v0, queue_name};
 use super::shares::Shares;
-use super::{LASTING_SESSIONS_SINCE, PackedPlace, Place, PlaceInfo, Places, Share};
+use super::{LASTING_SESSIONS_SINCE, PackedPlace, Place, PlaceInfo, Places, Removal, Share};
 use crate::apply::Edit;
 use crate::{ClusterVersion, Effect, Machine, Restoration};
 use holdfast_base::mutant;
@@ -57,11 +57,11 @@ pub struct Registration {
 pub(super) type DetachedKeys = BTreeMap<LeaseId, BTreeSet<Bytes>>;
 
 /// The client that joins a queue. Fields that the command does not carry are empty.
-#[derive(Debug, Default)]
-pub struct JoiningClient {
-    pub owner: String,
-    pub client: String,
-    pub session: bool,
+#[derive(Debug, Clone, Copy, Default)]
+pub struct JoiningClient<'a> {
+    pub owner: &'a str,
+    pub address: &'a str,
+    pub owns_lease: bool,
 }
 
 impl Places {
@@ -125,7 +125,12 @@ impl Places {
 
 impl Edit<'_> {
     /// Adds a key that was just created to its queue, if it is a place. `shared_key` is set if it has a lease.
-    pub fn join_queue(&mut self, record: &Record, shared_key: Option<Bytes>) {
+    pub fn join_queue(
+        &mut self,
+        record: &Record,
+        shared_key: Option<Bytes>,
+        client: JoiningClient<'_>,
+    ) {
         let (key, create_revision) = (record.key(), record.create_revision());
         if !self.places.has_registrations {
             if parse_v0(key).is_some() {
@@ -154,16 +159,13 @@ impl Edit<'_> {
         let user = self.user.to_owned();
         let registration =
             Registration { lease: record.lease(), user, is_retroactive: false, shares_token };
-        let JoiningClient { owner, client, session } = std::mem::take(&mut self.joining_client);
-        if owner != Restoration::GUARD_OWNER {
+        if client.owner != Restoration::GUARD_OWNER {
             self.note_ttl(name, record.lease());
         }
-        // A transaction may create several places, all for the same client.
-        let client = self.writer_client.map_or(client, str::to_owned);
         let info = PlaceInfo {
-            owner,
-            client,
-            session,
+            owner: client.owner.to_owned(),
+            client: client.address.to_owned(),
+            owns_lease: client.owns_lease,
             joined_at: self.now,
             granted_at: (is_alone || self.holders(name).has_turn(key)).then_some(self.now),
             release_request: None,
@@ -177,7 +179,7 @@ impl Edit<'_> {
     }
 
     /// Removes a key from its queue, if it is in one: because it is deleted or is no longer a place. Returns its share.
-    pub fn remove_from_queue(&mut self, record: &Record) -> Option<Share> {
+    pub fn remove_from_queue(&mut self, record: &Record, removal: Removal<'_>) -> Option<Share> {
         let (key, create_revision) = (record.key(), record.create_revision());
         if !self.places.has_registrations && !self.places.is_place(key) {
             return None;
@@ -200,7 +202,7 @@ impl Edit<'_> {
             if let Some(own) = info.registration.as_ref().filter(|it| it.lease == record.lease()) {
                 self.reserve.refund_place(&own.user, record, self.writer.batch());
             }
-            self.record_end(record, &row.1, info);
+            self.record_end(record, &row.1, info, removal);
         }
         let place = (create_revision, self.writer.shared(key));
         if let Some((name, first)) = self.queues.remove(&place) {
@@ -213,7 +215,7 @@ impl Edit<'_> {
 
     /// Settles the places for the ended `lease` whose keys are no longer attached to it. Returns the keys to delete: those of
     /// its session, whose client has been notified of the loss. Any other place lasts as long as its key.
-    pub fn end_detached_places(&mut self, lease: LeaseId) -> BTreeSet<Bytes> {
+    pub fn end_detached_places(&mut self, lease: LeaseId, removal: Removal<'_>) -> BTreeSet<Bytes> {
         let mut keys = self.places.detached.remove(&lease).unwrap_or_default();
         let mut ends_with_key = self.version.number >= KEY_ENDS_WITH_PLACE_SINCE;
         if mutant::is("detached-holder-leaves") {
@@ -225,7 +227,7 @@ impl Edit<'_> {
         }
         for key in keys {
             let record = self.writer.get(&key).expect("a place has a key");
-            self.remove_from_queue(&record);
+            self.remove_from_queue(&record, removal);
         }
         BTreeSet::new()
     }
@@ -243,14 +245,14 @@ impl Edit<'_> {
 
     /// Registers the existing places when the cluster version rises to 1. Keys of cluster version 0 whose
     /// lease does not exist become ordinary keys.
-    pub fn register_existing_places(&mut self) {
+    pub fn register_existing_places(&mut self, removal: Removal<'_>) {
         let all: Vec<Place> = self.queues.all().map(|(_, place)| place.clone()).collect();
         for (_, key) in &all {
             let record = self.writer.get(key).expect("a queued key exists");
             let named_lease = parse_v0(key).map(|(_, lease)| lease);
             let is_imported = names_request(key, record.lease());
             if !is_imported && !named_lease.is_some_and(|lease| self.leases.contains(lease)) {
-                self.remove_from_queue(&record);
+                self.remove_from_queue(&record, removal);
             }
         }
         self.places.has_registrations = true;

@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::key::{queue_key, queue_name, request_key};
 use super::rw_mutex;
-use super::{Ender, PlaceInfo, Registration, Share, names_lease};
+use super::{JoiningClient, PlaceInfo, Registration, Removal, Share, names_lease};
 use crate::apply::Edit;
 use crate::{
-    AuthChange, AuthRejection, CommandEntry, Effect, ExpiredLease, OLDEST_LOGIN, OWNERS_SINCE,
-    Principal, Rejection, Reply, Right, Table, codec, schema,
+    AuthChange, AuthRejection, CommandEntry, Effect, ExpiredLease, OWNERS_SINCE, Principal,
+    Rejection, Reply, Right, Table, codec, schema,
 };
 use holdfast_base::mutant;
 use holdfast_base::types::{KeyRange, LeaseId};
@@ -28,14 +28,14 @@ pub const LASTING_SESSIONS_SINCE: u32 = 3;
 /// The most keys on the lease of a session after an [`Enter`].
 pub const MAX_SESSION_PLACES: usize = 10_000;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionCommand {
     pub lease: LeaseId,
     pub epoch: u64,
     pub action: SessionAction,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SessionAction {
     /// Grants the lease and creates the session.
     Open {
@@ -57,12 +57,9 @@ pub enum SessionAction {
     Detach,
     /// Revokes the lease.
     Close,
-    /// Lets the token with this hash use the session, until the user is deleted or its password changes.
+    /// Lets the token with this hash use the session, until the user is deleted or the password that was current at
+    /// `auth_revision` ends. With [`crate::OLDEST_LOGIN`], the end of any password counts.
     RememberLogin {
-        token_sha256: [u8; 32],
-    },
-    /// The same for a login with the password that was current at `auth_revision`. It outlasts earlier passwords.
-    RememberLoginAt {
         token_sha256: [u8; 32],
         auth_revision: u64,
     },
@@ -154,7 +151,7 @@ pub struct SessionRow {
     pub login: Option<Login>,
 }
 
-/// See [`SessionAction::RememberLoginAt`].
+/// See [`SessionAction::RememberLogin`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Login {
     pub token_sha256: [u8; 32],
@@ -179,7 +176,11 @@ impl Sessions {
 }
 
 impl Edit<'_> {
-    pub(crate) fn session(&mut self, command: &SessionCommand) -> Result<Reply, Rejection> {
+    pub(crate) fn session(
+        &mut self,
+        command: &SessionCommand,
+        removal: Removal<'_>,
+    ) -> Result<Reply, Rejection> {
         let &SessionCommand { lease, epoch, ref action } = command;
         if let SessionAction::Open { ttl_seconds, owner, client } = action {
             let granted = self.grant(lease, *ttl_seconds)?;
@@ -208,8 +209,8 @@ impl Edit<'_> {
                 self.effects.push(Effect::RequestChanged { lease, id: 0 });
                 Ok(Reply::LeaseRenewed(vec![self.renew(lease)]))
             }
-            SessionAction::Enter(enter) => self.enter(lease, enter),
-            SessionAction::Leave { id } => match self.delete_request(lease, *id) {
+            SessionAction::Enter(enter) => self.enter(lease, enter, removal),
+            SessionAction::Leave { id } => match self.delete_request(lease, *id, removal) {
                 true => Ok(Reply::Left(true)),
                 false => Err(SessionRejection::UnknownId.into()),
             },
@@ -221,16 +222,12 @@ impl Edit<'_> {
                 }
                 Ok(Reply::Done)
             }
-            &SessionAction::RememberLogin { token_sha256 } => {
-                let login = Login { token_sha256, auth_revision: OLDEST_LOGIN };
-                Ok(self.remember_login(lease, session.clone(), login))
-            }
-            &SessionAction::RememberLoginAt { token_sha256, auth_revision } => {
+            &SessionAction::RememberLogin { token_sha256, auth_revision } => {
                 let login = Login { token_sha256, auth_revision };
                 Ok(self.remember_login(lease, session.clone(), login))
             }
             SessionAction::Close => {
-                self.end_leases([lease]);
+                self.end_leases([lease], removal);
                 Ok(Reply::LeaseRevoked)
             }
         }
@@ -318,8 +315,7 @@ impl Edit<'_> {
         let waiting = places.filter(|(_, place)| !self.places.has_slot(&place.row.0));
         for (id, key) in Vec::from_iter(waiting.map(|(id, place)| (id, place.row.0.clone()))) {
             if self.places.shares.request(lease, id).any(|it| self.places.has_slot(&it.row.0)) {
-                self.ender = Ender::QUEUE;
-                self.delete_request(lease, id);
+                self.delete_request(lease, id, Removal::EVICTION);
             } else if self.places.is_place(&key) {
                 self.note_changed_queue(queue_name(&key).unwrap_or_default());
             }
@@ -355,10 +351,15 @@ impl Edit<'_> {
         }
     }
 
-    fn enter(&mut self, lease: LeaseId, enter: &Enter) -> Result<Reply, Rejection> {
+    fn enter(
+        &mut self,
+        lease: LeaseId,
+        enter: &Enter,
+        removal: Removal<'_>,
+    ) -> Result<Reply, Rejection> {
         let Enter { id, wants, .. } = enter;
         if mutant::is("id-entered-twice") {
-            self.delete_request(lease, *id);
+            self.delete_request(lease, *id, removal);
         }
         let keys: Vec<Bytes> = wants.iter().map(|want| enter.key(lease, &want.name)).collect();
         if self.places.shares.request(lease, *id).next().is_some()
@@ -404,7 +405,7 @@ impl Edit<'_> {
         let info = PlaceInfo {
             owner: session.owner.clone(),
             client: session.client.clone(),
-            session: false,
+            owns_lease: false,
             joined_at: self.now,
             granted_at: is_alone.then_some(self.now),
             release_request: None,
@@ -434,10 +435,14 @@ impl Edit<'_> {
         }
     }
 
-    pub(crate) fn expire_requests(&mut self, requests: &[(ExpiredLease, u64)]) -> Reply {
+    pub(crate) fn expire_requests(
+        &mut self,
+        requests: &[(ExpiredLease, u64)],
+        removal: Removal<'_>,
+    ) -> Reply {
         for (lease, id) in requests {
             if self.leases.is_expired(lease, self.now) {
-                self.delete_request(lease.id, *id);
+                self.delete_request(lease.id, *id, removal);
             }
         }
         Reply::Done
@@ -455,12 +460,12 @@ impl Edit<'_> {
     }
 
     /// Deletes the places of a request. Returns whether it had any.
-    pub(super) fn delete_request(&mut self, lease: LeaseId, id: u64) -> bool {
+    pub(super) fn delete_request(&mut self, lease: LeaseId, id: u64, removal: Removal<'_>) -> bool {
         let places = self.places.shares.sorted_request(lease, id).into_iter();
         let records = places.map(|it| self.writer.get(&it.row.0).expect("a place has a key"));
         let records: Vec<_> = records.collect();
         let had_places = !records.is_empty();
-        records.into_iter().for_each(|record| self.delete(record));
+        records.into_iter().for_each(|record| self.delete(record, removal));
         had_places
     }
 
@@ -480,8 +485,9 @@ impl Edit<'_> {
             return Err(SessionRejection::NotRelaxed.into());
         }
         // The key is written again, so that the change has a revision and watchers see it.
-        let revision =
-            self.write(key, record.value(), lease, Some(record.clone())).mod_revision().main;
+        let prev = Some(record.clone());
+        let written = self.write(key, record.value(), lease, prev, JoiningClient::default());
+        let revision = written.mod_revision().main;
         let shared_since = share.shared_since.or(Some(revision));
         let share = Share { weight, limit, shared_since, ..share };
         self.places.update(key, self.writer.batch(), |info| info.share = Some(share));

@@ -179,7 +179,32 @@ pub fn delete(range: KeyRange) -> DeleteRange {
 }
 
 pub fn grant(id: i64, ttl_seconds: i64) -> Command {
-    Command::LeaseGrant { id: LeaseId(id), ttl_seconds }
+    Command::grant(LeaseId(id), ttl_seconds)
+}
+
+pub const fn crash(id: LeaseId) -> Command {
+    Command::LeaseRevoke { id, client: String::new(), is_crash: true }
+}
+
+pub fn unlock(key: Bytes) -> Command {
+    Command::Unlock { key, client: String::new() }
+}
+
+pub fn resign(key: Bytes, create_revision: i64) -> Command {
+    Command::Leave { key, create_revision, client: String::new() }
+}
+
+/// `command`, which ends places, with the address of its client.
+pub fn from_address(address: &str, mut command: Command) -> Command {
+    let (Command::LeaseRevoke { client, .. }
+    | Command::Unlock { client, .. }
+    | Command::Leave { client, .. }
+    | Command::ReleaseHold(ReleaseHold { client, .. })) = &mut command
+    else {
+        panic!("{command:?} takes no address")
+    };
+    address.clone_into(client);
+    command
 }
 
 pub fn txn(compares: Vec<Compare>, success: Vec<TxnOp>, failure: Vec<TxnOp>) -> Txn {

@@ -112,22 +112,19 @@ pub(crate) fn random_txn(random: &mut Random, depth: usize) -> Txn {
     Txn { compares, success, failure }
 }
 
-fn random_enqueue(random: &mut Random) -> Enqueue {
-    Enqueue {
-        name: key(random.pick(&["n", "n/x", "", "m"])),
-        lease: random_lease(random),
-        value: random_value(random),
-        rewrite: random.one_in(2),
-    }
+fn random_enqueue(random: &mut Random) -> Join {
+    let join = Join::new(key(random.pick(&["n", "n/x", "", "m"])), random_lease(random));
+    Join { value: random_value(random), rewrite: random.one_in(2), ..join }
 }
 
 fn random_join(random: &mut Random) -> Join {
+    let join = random_enqueue(random);
     Join {
-        enqueue: random_enqueue(random),
-        owner: random.pick(&["", "alice", "bob"]).to_owned(),
-        client: "127.0.0.1:7".to_owned(),
-        session: random.one_in(2),
+        owner: Some(random.pick(&["", "alice", "bob"]).to_owned()),
+        client: Some("127.0.0.1:7".to_owned()),
+        owns_lease: random.one_in(2),
         only_if_free: random.one_in(3),
+        ..join
     }
 }
 
@@ -141,17 +138,14 @@ fn random_alarm(random: &mut Random) -> Alarm {
 
 pub fn random_command(random: &mut Random) -> Command {
     match random.below(64) {
-        0..12 => Command::Put(random_put(random)),
-        12..16 => Command::DeleteRange(DeleteRange {
-            range: random_range(random),
-            prev_kv: random.one_in(2),
-        }),
-        16..24 => Command::Txn(random_txn(random, 2)),
-        24 => Command::Compact { revision: random.below(70) as i64 - 2 },
-        25 | 26 => {
-            Command::LeaseGrant { id: random_lease(random), ttl_seconds: random.below(5) as i64 }
+        0..12 => Command::put(random_put(random)),
+        12..16 => {
+            Command::delete(DeleteRange { range: random_range(random), prev_kv: random.one_in(2) })
         }
-        27 => Command::LeaseRevoke { id: random_lease(random) },
+        16..24 => Command::txn(random_txn(random, 2)),
+        24 => Command::Compact { revision: random.below(70) as i64 - 2 },
+        25 | 26 => Command::grant(random_lease(random), random.below(5) as i64),
+        27 => Command::revoke(random_lease(random)),
         28 => Command::LeaseRenew { ids: vec![random_lease(random), random_lease(random)] },
         29 | 30 => Command::LeaseExpire {
             term: 1,
@@ -163,25 +157,19 @@ pub fn random_command(random: &mut Random) -> Command {
                 .collect(),
         },
         31 => Command::Tick,
-        32 | 33 => Command::Enqueue(random_enqueue(random)),
-        34 => Command::JoinWithClaim(JoinWithClaim {
-            claim: random_claim(random),
-            join: JoinKind::Enqueue(random_enqueue(random)),
-        }),
-        35 => Command::JoinWithClaim(JoinWithClaim {
-            claim: random_claim(random),
-            join: JoinKind::EnqueueFrom {
-                enqueue: random_enqueue(random),
-                client: random.pick(&["", "127.0.0.1:8"]).to_owned(),
-            },
-        }),
+        32 | 33 => Command::Join(random_enqueue(random)),
+        34 => Command::Join(Join { claim: Some(random_claim(random)), ..random_enqueue(random) }),
+        35 => {
+            let join = Join { claim: Some(random_claim(random)), ..random_enqueue(random) };
+            Command::Join(Join { client: Some(random.pick(&["", "127.0.0.1:8"]).into()), ..join })
+        }
         37 => Command::Withdraw {
             key: random_key(random),
             create_revision: random.below(60) as i64,
             claim: random_claim(random).on_key(random.one_in(2)),
         },
-        36 => Command::Leave { key: random_key(random), create_revision: random.below(60) as i64 },
-        38 => Command::Unlock { key: random_key(random) },
+        36 => resign(random_key(random), random.below(60) as i64),
+        38 => unlock(random_key(random)),
         40 | 41 => Command::Proclaim(Proclaim {
             key: random_key(random),
             create_revision: random.below(60) as i64,
@@ -189,22 +177,19 @@ pub fn random_command(random: &mut Random) -> Command {
             lease: if random.one_in(2) { LeaseId::NONE } else { random_lease(random) },
         }),
         46 | 47 => Command::Join(random_join(random)),
-        48 | 49 => Command::JoinWithClaim(JoinWithClaim {
-            claim: random_claim(random),
-            join: JoinKind::Join(random_join(random)),
-        }),
+        48 | 49 => Command::Join(Join { claim: Some(random_claim(random)), ..random_join(random) }),
         50 => Command::ReleaseHold(ReleaseHold {
             name: key(random.pick(&["n", "n/x", "", "m"])),
             token: random.below(60) as i64,
             hold: random.pick(&["a", "b"]).to_owned(),
+            client: String::new(),
         }),
-        51 => Command::Release(Release {
-            name: key(random.pick(&["n", "n/x", "", "m"])),
-            token: random.below(60) as i64,
-            forced: random
-                .one_in(2)
-                .then(|| Force { by: "an operator".into(), reason: "x".into() }),
-        }),
+        51 => {
+            let name = key(random.pick(&["n", "n/x", "", "m"]));
+            let release = Release::new(name, random.below(60) as i64);
+            let force = || Force { by: "an operator".into(), reason: "x".into() };
+            Command::Release(Release { forced: random.one_in(2).then(force), ..release })
+        }
         52 => Command::RequestRelease(RequestRelease {
             name: key(random.pick(&["n", "n/x", "", "m"])),
             token: if random.one_in(2) { 0 } else { random.below(60) as i64 },
@@ -215,15 +200,15 @@ pub fn random_command(random: &mut Random) -> Command {
         54 => Command::Alarm(AlarmAction::Raise(random_alarm(random))),
         55..63 => Command::Alarm(AlarmAction::Clear(random_alarm(random))),
         53 => Command::AckReleaseRequest { key: random_key(random), create_revision: 2 },
-        42..46 => Command::Fenced(Fenced {
+        42..46 => Command::Write(Write {
             fences: (0..random.below(3))
                 .map(|_| Fence { name: key(random.pick(&["n", "n/x", ""])), token: 2 })
                 .collect(),
-            write: match random.below(3) {
+            ..Write::new(match random.below(3) {
                 0 => KvWrite::Put(random_put(random)),
                 1 => KvWrite::DeleteRange(delete(random_range(random))),
                 _ => KvWrite::Txn(random_txn(random, 1)),
-            },
+            })
         }),
         _ => Command::PublishMember {
             id: MemberId(random.below(3)),

@@ -74,9 +74,9 @@ pub fn random_command(random: &mut Random, machine: &Machine, id: u64) -> Comman
         30..=32 => return attach(lease, epoch + 1),
         33 => SessionAction::Close,
         34 | 35 => return open(lease),
-        36 => return Command::Put(put_on(&format!("{name}/{lease}"), "", lease)),
-        37 => return Command::Put(put(&place, "without a lease")),
-        _ => return Command::DeleteRange(delete(one(&place))),
+        36 => return Command::put(put_on(&format!("{name}/{lease}"), "", lease)),
+        37 => return Command::put(put(&place, "without a lease")),
+        _ => return Command::delete(delete(one(&place))),
     };
     command(lease, epoch, action)
 }

@@ -10,17 +10,17 @@ pub fn clear(member: u64, kind: AlarmKind) -> Command {
     Command::Alarm(AlarmAction::Clear(Alarm { member: MemberId(member), kind }))
 }
 
-fn enqueue(name: &str, lease: i64) -> Enqueue {
-    Enqueue { name: key(name), lease: LeaseId(lease), value: Bytes::new(), rewrite: false }
+fn enqueue(name: &str, lease: i64) -> Join {
+    Join::new(key(name), LeaseId(lease))
 }
 
 /// A store with a pair, two leases, and a place in the queue `m`.
 fn prepared() -> Member {
     let mut member = Member::new();
-    member.ok(Command::Put(put("k", "v")));
+    member.ok(Command::put(put("k", "v")));
     member.ok(grant(1, 10));
     member.ok(grant(2, 10));
-    member.ok(Command::Enqueue(enqueue("m", 1)));
+    member.ok(Command::Join(enqueue("m", 1)));
     member
 }
 
@@ -29,27 +29,21 @@ fn growing() -> Vec<Command> {
     let puts = || vec![TxnOp::Put(put("k", "w"))];
     let fence = || vec![Fence { name: key("m"), token: 3 }];
     let nested = txn(vec![], vec![TxnOp::Txn(txn(vec![], puts(), vec![]))], vec![]);
-    let join = Join {
-        enqueue: enqueue("m", 2),
-        owner: String::new(),
-        client: String::new(),
-        session: false,
-        only_if_free: false,
-    };
+    let join = Join { owner: Some(String::new()), client: Some(String::new()), ..enqueue("m", 2) };
     let proclaim =
         Proclaim { key: key("m/1"), create_revision: 3, value: key("x"), lease: LeaseId::NONE };
-    let fenced = |write| Command::Fenced(Fenced { fences: fence(), write });
+    let fenced = |write| Command::Write(Write { fences: fence(), ..Write::new(write) });
     vec![
-        Command::Put(put("k", "w")),
-        Command::Txn(txn(vec![], puts(), vec![])),
+        Command::put(put("k", "w")),
+        Command::txn(txn(vec![], puts(), vec![])),
         // The branch is not taken, but this is not known before.
-        Command::Txn(txn(vec![], vec![], puts())),
-        Command::Txn(nested.clone()),
+        Command::txn(txn(vec![], vec![], puts())),
+        Command::txn(nested.clone()),
         fenced(KvWrite::Put(put("k", "w"))),
         fenced(KvWrite::Txn(nested)),
         grant(3, 10),
         // Also if the key exists already: etcd checks the request, not the queue.
-        Command::Enqueue(enqueue("m", 1)),
+        Command::Join(enqueue("m", 1)),
         Command::Join(join),
         Command::Proclaim(proclaim),
     ]
@@ -58,17 +52,17 @@ fn growing() -> Vec<Command> {
 /// Commands that change the store and do not make it larger.
 fn shrinking() -> Vec<Command> {
     vec![
-        Command::DeleteRange(delete(one("k"))),
-        Command::Txn(txn(vec![], vec![TxnOp::DeleteRange(delete(one("k")))], vec![])),
+        Command::delete(delete(one("k"))),
+        Command::txn(txn(vec![], vec![TxnOp::DeleteRange(delete(one("k")))], vec![])),
         Command::Compact { revision: 2 },
-        Command::LeaseRevoke { id: LeaseId(2) },
+        Command::revoke(LeaseId(2)),
         Command::LeaseExpire {
             term: 1,
             leases: vec![ExpiredLease { id: LeaseId(2), renewed_at_index: 3 }],
         },
-        Command::Leave { key: key("m/1"), create_revision: 3 },
-        Command::Unlock { key: key("m/1") },
-        Command::Release(Release { name: key("m"), token: 3, forced: None }),
+        resign(key("m/1"), 3),
+        unlock(key("m/1")),
+        Command::Release(Release::new(key("m"), 3)),
     ]
 }
 
@@ -105,7 +99,7 @@ fn a_corrupt_cluster_only_renews_leases() {
     let renewed = member.ok(Command::LeaseRenew { ids: vec![LeaseId(1)] });
     assert_eq!(renewed, Reply::LeaseRenewed(vec![Some(10)]));
     member.ok(clear(7, AlarmKind::Corrupt));
-    member.ok(Command::Put(put("k", "w")));
+    member.ok(Command::put(put("k", "w")));
 }
 
 #[test]
@@ -127,7 +121,7 @@ fn an_alarm_for_a_member_that_differs_from_the_majority_refuses_nothing() {
     assert_eq!(listed(&member), [(7, corrupt)], "one alarm of both kinds");
     member.ok(raise(7, diverged));
     assert_eq!(listed(&member), [(7, corrupt)]);
-    assert_eq!(member.rejected(Command::Put(put("k", "w"))), Rejection::Corrupt);
+    assert_eq!(member.rejected(Command::put(put("k", "w"))), Rejection::Corrupt);
     for kind in [corrupt, diverged] {
         member.ok(raise(7, kind));
         let cleared = Alarm { member: MemberId(7), kind: corrupt };
@@ -156,9 +150,9 @@ fn an_alarm_is_active_until_it_is_cleared_for_each_member() {
     assert_eq!(member.ok(clear(5, no_space)), Reply::Alarm(None));
     assert_eq!(member.ok(clear(3, corrupt)), Reply::Alarm(Some(alarm(3, corrupt))));
     member.ok(clear(7, no_space));
-    assert_eq!(member.rejected(Command::Put(put("k", "w"))), Rejection::NoSpace);
+    assert_eq!(member.rejected(Command::put(put("k", "w"))), Rejection::NoSpace);
     member.ok(clear(3, no_space));
-    member.ok(Command::Put(put("k", "w")));
+    member.ok(Command::put(put("k", "w")));
 }
 
 #[test]
@@ -178,15 +172,15 @@ fn a_compaction_frees_space_before_records_are_removed() {
     let empty = member.machine.used_bytes();
     let big = Put { value: Some(vec![7; 10_000].into()), ..put("k", "") };
     for _ in 0..10 {
-        member.ok(Command::Put(big.clone()));
+        member.ok(Command::put(big.clone()));
     }
     let one = (member.machine.used_bytes() - empty) / 10;
     assert!((10_000..11_000).contains(&one));
     member.ok(Command::Compact { revision: 9 });
     assert_eq!(member.machine.used_bytes(), empty + 3 * one);
     assert_eq!(member.stored_records(), 10, "no record is removed yet");
-    member.ok(Command::DeleteRange(delete(everything())));
-    member.ok(Command::Put(put("other", "")));
+    member.ok(Command::delete(delete(everything())));
+    member.ok(Command::put(put("other", "")));
     member.ok(Command::Compact { revision: 13 });
     member.scrub_all();
     assert!(member.machine.used_bytes() < empty + 1_000, "the tombstone is not counted either");
@@ -197,9 +191,9 @@ fn a_compaction_frees_space_before_records_are_removed() {
 fn a_compaction_at_a_revision_without_records_counts_earlier_tombstones() {
     // A restored backup with a raised revision has such a state.
     let mut member = Member::new();
-    member.ok(Command::Put(put("a", "1")));
-    member.ok(Command::Put(put("b", "1")));
-    member.ok(Command::DeleteRange(delete(one("b"))));
+    member.ok(Command::put(put("a", "1")));
+    member.ok(Command::put(put("b", "1")));
+    member.ok(Command::delete(delete(one("b"))));
     let meta = codec::decode_meta(&member.engine.get(&schema::META_KEY).unwrap().unwrap()).unwrap();
     let mut batch = Batch::default();
     let meta = super::super::state::Meta { revision: 1_000, ..meta };
@@ -223,11 +217,11 @@ fn a_member_that_once_diverged_has_another_digest_from_then_on() {
         first.machine.digest().unwrap() == second.machine.digest().unwrap()
     }
     let both = &mut [Member::new(), Member::new()];
-    agree(both, Command::Put(put("k", "1")));
-    assert!(agree(both, Command::Put(put("l", "1"))));
+    agree(both, Command::put(put("k", "1")));
+    assert!(agree(both, Command::put(put("l", "1"))));
     both[1].machine.lose(b"k");
-    assert!(agree(both, Command::Put(put("l", "2"))), "the difference is not visible yet");
-    assert!(!agree(both, Command::Put(put("k", "2"))), "one has made it, the other changed it");
+    assert!(agree(both, Command::put(put("l", "2"))), "the difference is not visible yet");
+    assert!(!agree(both, Command::put(put("k", "2"))), "one has made it, the other changed it");
     assert!(!agree(both, Command::Tick));
     both[1].restart();
     assert!(!agree(both, Command::Tick), "also after a restart");
@@ -241,17 +235,17 @@ fn only_commands_that_add_data_grow_the_store() {
     let txn = |success, failure| Txn { compares: Vec::new(), success, failure };
     let range = TxnOp::Range(Range::all(KeyRange::prefix(b"k")));
     let nested = TxnOp::Txn(txn(Vec::new(), vec![TxnOp::Put(put("k", "1"))]));
-    assert_ne!(Command::Txn(txn(vec![range.clone()], vec![nested])).growth_bytes(), 0);
-    assert_eq!(Command::Txn(txn(vec![range], Vec::new())).growth_bytes(), 0);
+    assert_ne!(Command::txn(txn(vec![range.clone()], vec![nested])).growth_bytes(), 0);
+    assert_eq!(Command::txn(txn(vec![range], Vec::new())).growth_bytes(), 0);
 }
 
 #[test]
 fn from_cluster_version_2_on_a_full_store_serves_a_lock_call_that_adds_no_key_and_no_value() {
     let call = |enqueue| {
         let claim = Claim::new(String::new(), 7);
-        Command::JoinWithClaim(JoinWithClaim { claim, join: JoinKind::Enqueue(enqueue) })
+        Command::Join(Join { claim: Some(claim), ..enqueue })
     };
-    let campaign = |value| Enqueue { value: key(value), rewrite: true, ..enqueue("m", 1) };
+    let campaign = |value| Join { value: key(value), rewrite: true, ..enqueue("m", 1) };
     let mut member = prepared();
     member.ok(raise(1, AlarmKind::NoSpace));
     let version = ClusterVersion { number: 1, ..ClusterVersion::SUPPORTED };
@@ -308,15 +302,15 @@ fn the_chosen_compaction_is_the_smallest_that_reaches_a_size() {
         for round in 0..60 {
             let name = format!("k{}", random.below(5));
             member.ok(match random.one_in(3) {
-                true => Command::DeleteRange(delete(one(&name))),
-                false => Command::Put(put(&name, &"v".repeat(random.below(900) as usize))),
+                true => Command::delete(delete(one(&name))),
+                false => Command::put(put(&name, &"v".repeat(random.below(900) as usize))),
             });
             if round == 20 {
                 member.ok(Command::Compact { revision: 9 });
                 member.scrub_all();
             }
         }
-        member.ok(Command::Put(put("last", "")));
+        member.ok(Command::put(put("last", "")));
         member
     };
     let left_by = |revision| {
@@ -338,9 +332,9 @@ fn the_chosen_compaction_is_the_smallest_that_reaches_a_size() {
 #[test]
 fn the_tombstones_of_the_newest_revision_are_dropped_only_after_its_compaction() {
     let mut member = Member::new();
-    member.ok(Command::Put(put("a", "")));
-    member.ok(Command::Put(put("b", "")));
-    let revision = member.apply(Command::DeleteRange(delete(one("a")))).revision;
+    member.ok(Command::put(put("a", "")));
+    member.ok(Command::put(put("b", "")));
+    let revision = member.apply(Command::delete(delete(one("a")))).revision;
     assert_eq!(member.apply(Command::DropTombstones).revision, revision);
     member.ok(Command::Compact { revision });
     assert!(member.machine.used_bytes() > member.machine.live_bytes());

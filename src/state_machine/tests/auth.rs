@@ -161,10 +161,10 @@ fn a_token_is_issued_only_if_the_tables_have_not_changed_since_the_password_chec
 #[test]
 fn a_deleted_role_is_removed_from_its_users() {
     let mut member = guarded();
-    assert_eq!(rejection_for(&mut member, "u", Command::Put(put("wr1", "v"))), None);
+    assert_eq!(rejection_for(&mut member, "u", Command::put(put("wr1", "v"))), None);
     ok_as_root(&mut member, change(AuthChange::RoleDelete { name: "r".to_owned() }));
     assert!(member.machine.auth().user("u").expect("it exists").roles.is_empty());
-    let denied = rejection_for(&mut member, "u", Command::Put(put("wr1", "v")));
+    let denied = rejection_for(&mut member, "u", Command::put(put("wr1", "v")));
     assert_eq!(denied, Some(AuthRejection::PermissionDenied.into()));
 }
 
@@ -176,46 +176,41 @@ fn a_user_may_do_what_its_roles_allow() {
     for (id, name) in [(1, None), (2, Some("wr9")), (3, Some("xx9")), (4, Some("rd9"))] {
         ok_as_root(&mut member, grant(id, 60));
         if let Some(name) = name {
-            ok_as_root(&mut member, Command::Put(put_on(name, "v", id)));
+            ok_as_root(&mut member, Command::put(put_on(name, "v", id)));
         }
     }
     let span = |start: &str, end: &str| KeyRange::from_wire(key(start), key(end));
     let get = |range| TxnOp::Range(Range::all(range));
     let with_prev = |name: &str| Put { prev_kv: true, ..put(name, "v") };
-    let deleting = |range| Command::DeleteRange(delete(range));
-    let deleting_with_prev = |range| Command::DeleteRange(DeleteRange { range, prev_kv: true });
+    let deleting = |range| Command::delete(delete(range));
+    let deleting_with_prev = |range| Command::delete(DeleteRange { range, prev_kv: true });
     let compare =
         |range| Compare { range, result: CompareResult::Equal, target: CompareTarget::Create(0) };
-    let when = |range| Command::Txn(txn(vec![compare(range)], vec![], vec![]));
-    let then = |op| Command::Txn(txn(vec![], vec![op], vec![]));
-    let otherwise = |op| Command::Txn(txn(vec![], vec![], vec![op]));
+    let when = |range| Command::txn(txn(vec![compare(range)], vec![], vec![]));
+    let then = |op| Command::txn(txn(vec![], vec![op], vec![]));
+    let otherwise = |op| Command::txn(txn(vec![], vec![], vec![op]));
     let nested = |op| then(TxnOp::Txn(txn(vec![], vec![], vec![op])));
     let fenced = |name: &str, write| {
-        Command::Fenced(Fenced { fences: vec![Fence { name: key(name), token: 5 }], write })
-    };
-    let enqueue = |name: &str, id| {
-        Command::Enqueue(Enqueue {
-            name: key(name),
-            lease: LeaseId(id),
-            value: key(""),
-            rewrite: false,
+        Command::Write(Write {
+            fences: vec![Fence { name: key(name), token: 5 }],
+            ..Write::new(write)
         })
     };
-    let release =
-        |name: &str| Command::Release(Release { name: key(name), token: 5, forced: None });
-    let revoke_lease = |id| Command::LeaseRevoke { id: LeaseId(id) };
+    let enqueue = |name: &str, id| Command::Join(Join::new(key(name), LeaseId(id)));
+    let release = |name: &str| Command::Release(Release::new(key(name), 5));
+    let revoke_lease = |id| Command::revoke(LeaseId(id));
     let raise = alarms::raise(1, AlarmKind::NoSpace);
     let cases = [
-        ("put", true, Command::Put(put("wr1", "v"))),
-        ("put what it may read", false, Command::Put(put("rd1", "v"))),
-        ("put elsewhere", false, Command::Put(put("xx1", "v"))),
-        ("put with prev_kv, without read access", false, Command::Put(with_prev("wr1"))),
-        ("put with prev_kv", true, Command::Put(with_prev("rw1"))),
-        ("keep the value", true, Command::Put(Put { value: None, ..put("wr9", "") })),
-        ("put on an empty lease", true, Command::Put(put_on("wr1", "v", 1))),
-        ("put on its lease", true, Command::Put(put_on("wr1", "v", 2))),
-        ("put on another's lease", false, Command::Put(put_on("wr1", "v", 3))),
-        ("put on a lease with what it may read", false, Command::Put(put_on("wr1", "v", 4))),
+        ("put", true, Command::put(put("wr1", "v"))),
+        ("put what it may read", false, Command::put(put("rd1", "v"))),
+        ("put elsewhere", false, Command::put(put("xx1", "v"))),
+        ("put with prev_kv, without read access", false, Command::put(with_prev("wr1"))),
+        ("put with prev_kv", true, Command::put(with_prev("rw1"))),
+        ("keep the value", true, Command::put(Put { value: None, ..put("wr9", "") })),
+        ("put on an empty lease", true, Command::put(put_on("wr1", "v", 1))),
+        ("put on its lease", true, Command::put(put_on("wr1", "v", 2))),
+        ("put on another's lease", false, Command::put(put_on("wr1", "v", 3))),
+        ("put on a lease with what it may read", false, Command::put(put_on("wr1", "v", 4))),
         ("delete", true, deleting(one("wr1"))),
         ("delete all", true, deleting(span("wr", "ws"))),
         ("delete more", false, deleting(span("wr", "wt"))),
@@ -247,10 +242,10 @@ fn a_user_may_do_what_its_roles_allow() {
         ("lock what it may only write", false, enqueue("wr", 1)),
         ("lock what it may only read", false, enqueue("rd", 1)),
         ("lock on another's lease", false, enqueue("rw", 3)),
-        ("leave", true, Command::Leave { key: key("rw/1"), create_revision: 5 }),
-        ("leave elsewhere", false, Command::Leave { key: key("wr/1"), create_revision: 5 }),
-        ("unlock", true, Command::Unlock { key: key("wr/1") }),
-        ("unlock elsewhere", false, Command::Unlock { key: key("rd/1") }),
+        ("leave", true, resign(key("rw/1"), 5)),
+        ("leave elsewhere", false, resign(key("wr/1"), 5)),
+        ("unlock", true, unlock(key("wr/1"))),
+        ("unlock elsewhere", false, unlock(key("rd/1"))),
         ("release", true, release("rw")),
         ("release elsewhere", false, release("rd")),
         ("write behind a fence elsewhere", false, fenced("xx", KvWrite::Put(put("wr1", "v")))),
@@ -311,7 +306,7 @@ fn a_token_with_an_old_auth_revision_is_refused() {
     let mut member = guarded();
     let by = user(&member, "u");
     ok_as_root(&mut member, permit("r", "q", "", PermissionKind::Read));
-    let outcome = apply_as(&mut member, by, Command::Put(put("wr1", "v")));
+    let outcome = apply_as(&mut member, by, Command::put(put("wr1", "v")));
     assert_eq!(outcome.reply.unwrap_err(), AuthRejection::OldRevision.into());
 }
 
@@ -319,8 +314,8 @@ fn a_token_with_an_old_auth_revision_is_refused() {
 fn commands_of_the_cluster_itself_need_no_user() {
     let mut member = guarded();
     ok_as_root(&mut member, grant(1, 1));
-    ok_as_root(&mut member, Command::Put(put_on("xx", "v", 1)));
-    let leave = Command::Leave { key: key("xx"), create_revision: 2 };
+    ok_as_root(&mut member, Command::put(put_on("xx", "v", 1)));
+    let leave = resign(key("xx"), 2);
     let server = Some(Principal::Server);
     assert_eq!(apply_as(&mut member, server.clone(), leave).reply, Ok(Reply::Left(true)));
     for command in [Command::Tick, Command::LeaseRenew { ids: vec![LeaseId(1)] }] {
@@ -341,17 +336,17 @@ fn a_release_by_a_user_deletes_no_other_key_of_the_lease() {
     ok_as_root(
         &mut member,
         Command::Join(Join {
-            enqueue: Enqueue { name: name.clone(), lease, value, rewrite: false },
-            owner: String::new(),
-            client: String::new(),
-            session: true,
-            only_if_free: false,
+            owner: Some(String::new()),
+            client: Some(String::new()),
+            owns_lease: true,
+            value,
+            ..Join::new(name.clone(), lease)
         }),
     );
-    ok_as_root(&mut member, Command::Put(put_on("secret", "v", 1)));
+    ok_as_root(&mut member, Command::put(put_on("secret", "v", 1)));
     let token = member.view().get(b"rwjobs/1").expect("it is held").create_revision();
     let by = user(&member, "u");
-    let release = Command::Release(Release { name, token, forced: None });
+    let release = Command::Release(Release::new(name, token));
     assert_eq!(apply_as(&mut member, by, release).reply, Ok(Reply::Left(true)));
     assert_eq!(member.pairs(), "secret=v");
 }
@@ -367,7 +362,7 @@ fn users_and_roles_survive_a_restart_and_an_image() {
     let image = member.machine.image();
     member.install(image);
     assert_eq!(*member.machine.auth(), auth);
-    assert_eq!(rejection_for(&mut member, "u", Command::Put(put("zz", "v"))), None);
+    assert_eq!(rejection_for(&mut member, "u", Command::put(put("zz", "v"))), None);
     // A cluster that is restored from a backup has them, too.
     let rebase = RestoreRebase { bump_revision: 10, mark_compacted: true, forget_leases: false };
     let pairs: Vec<_> = member.machine.image().flatten().collect();
@@ -478,7 +473,10 @@ fn a_range_is_covered_if_each_of_its_keys_is() {
 
 #[test]
 fn the_login_of_a_session_outlasts_restarts_but_not_its_user() {
-    let (name, login) = ("u".to_owned(), SessionAction::RememberLogin { token_sha256: [7; 32] });
+    let (name, login) = (
+        "u".to_owned(),
+        SessionAction::RememberLogin { token_sha256: [7; 32], auth_revision: OLDEST_LOGIN },
+    );
     for end in [AuthChange::UserDelete { name }, AuthChange::Disable] {
         let mut member = guarded();
         member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
@@ -515,7 +513,7 @@ fn an_old_password_takes_only_its_own_logins_with_it_also_after_restarts() {
     for (lease, name, auth_revision) in
         [(1, "rotating", 0), (2, "rotating", at - 1), (3, "rotating", at), (4, "u", 0)]
     {
-        let login = SessionAction::RememberLoginAt { token_sha256: [7; 32], auth_revision };
+        let login = SessionAction::RememberLogin { token_sha256: [7; 32], auth_revision };
         for command in [sessions::open(lease), sessions::command(lease, 1, login)] {
             let by = user(&member, name);
             apply_as(&mut member, by, command).reply.unwrap();
@@ -552,8 +550,7 @@ fn a_user_that_only_makes_backups_changes_no_lease() {
     for allowed in [true, false] {
         let allow = change(AuthChange::UserAllowBackups { name: name(), allowed });
         apply_as(&mut member, Some(Principal::Server), allow).reply.unwrap();
-        for command in [Command::LeaseRevoke { id: LeaseId(71) }, grant(72, 60), sessions::open(73)]
-        {
+        for command in [Command::revoke(LeaseId(71)), grant(72, 60), sessions::open(73)] {
             let by = user(&member, &name());
             let rejection = apply_as(&mut member, by, command).reply.err();
             assert_eq!(rejection, allowed.then(|| AuthRejection::PermissionDenied.into()));

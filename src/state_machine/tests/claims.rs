@@ -13,9 +13,8 @@ fn hold(name: &str, number: u64) -> Claim {
 /// A call on lock `n`. Returns its claim as it is stored for the key, and whether it created the key.
 fn enter(member: &mut Member, lease: i64, claim: &Claim) -> (Claim, bool) {
     let (name, lease) = (key("n"), LeaseId(lease));
-    let enqueue = Enqueue { name, lease, value: Bytes::new(), rewrite: false };
-    let join = JoinKind::Enqueue(enqueue);
-    let reply = member.ok(Command::JoinWithClaim(JoinWithClaim { claim: claim.clone(), join }));
+    let join = Join::new(name, lease);
+    let reply = member.ok(Command::Join(Join { claim: Some(claim.clone()), ..join }));
     let Reply::Enqueued(queued) = reply else { panic!("{reply:?}") };
     (claim.clone().on_key(queued.created), queued.created)
 }
@@ -28,7 +27,7 @@ fn withdraw(member: &mut Member, name: &str, claim: &Claim) -> Reply {
 
 fn release(member: &mut Member, token: i64, hold: &str) -> Reply {
     let (name, hold) = (key("n"), hold.to_owned());
-    member.ok(Command::ReleaseHold(ReleaseHold { name, token, hold }))
+    member.ok(Command::ReleaseHold(ReleaseHold { name, token, hold, client: String::new() }))
 }
 
 fn member() -> Member {
@@ -137,7 +136,7 @@ fn a_key_with_more_than_the_maximum_of_claims_stays_until_its_lease_ends() {
     for claim in &claims {
         assert_eq!(withdraw(&mut member, "n/1", claim), Reply::StillClaimed);
     }
-    member.ok(Command::LeaseRevoke { id: LeaseId(1) });
+    member.ok(Command::revoke(LeaseId(1)));
     assert_eq!(claims_stored(&member), 0);
 }
 
@@ -174,10 +173,9 @@ fn the_number_of_counted_holds_is_limited() {
         }
     }
     let token = member.view().get(b"n/1").unwrap().create_revision();
-    let enqueue =
-        Enqueue { name: key("n"), lease: LeaseId(1), value: Bytes::new(), rewrite: false };
-    let more = JoinWithClaim { claim: named(16), join: JoinKind::Enqueue(enqueue) };
-    assert_eq!(member.rejected(Command::JoinWithClaim(more)), Rejection::TooManyHolds(16));
+    let enqueue = Join::new(key("n"), LeaseId(1));
+    let more = Join { claim: Some(named(16)), ..enqueue };
+    assert_eq!(member.rejected(Command::Join(more)), Rejection::TooManyHolds(16));
     for number in 0..16 {
         let left = release(&mut member, token, &format!("h{number}"));
         assert_eq!(left, if number == 15 { Reply::Left(true) } else { Reply::StillClaimed });

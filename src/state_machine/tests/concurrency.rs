@@ -14,7 +14,7 @@ fn readers_see_whole_entries_while_history_is_written_compacted_and_scrubbed() {
     let write = |number: i64| {
         let value = number.to_string();
         let ops = (0..KEYS).map(|n| TxnOp::Put(put(&format!("k{n:02}"), &value))).collect();
-        Command::Txn(txn(vec![], ops, vec![]))
+        Command::txn(txn(vec![], ops, vec![]))
     };
     let mut member = Member::new();
     member.ok(write(2));

@@ -128,7 +128,7 @@ fn only_brief_places_leave_the_index_and_other_reads_do_not_pay_for_them() {
     let [longer, brief] =
         [1, 2].map(|id| member.apply(enter(1, id, &[("a", WRITE)])).events.remove(0).record);
     let revision = brief.create_revision();
-    (1..MAX_LIFETIME).for_each(|_| _ = member.ok(Command::Put(put("b", ""))));
+    (1..MAX_LIFETIME).for_each(|_| _ = member.ok(Command::put(put("b", ""))));
     member.ok(leave(1, 2));
     member.ok(leave(1, 1));
     assert_eq!([longer.end().is_some(), brief.end().is_some()], [false, true]);
@@ -147,7 +147,7 @@ fn a_key_that_is_created_in_the_revision_of_its_end_counts_the_same_after_a_rest
         let mut member = with_sessions();
         member.ok(enter(1, 1, &[("a", WRITE)]));
         let both = vec![TxnOp::DeleteRange(delete(everything())), TxnOp::Put(put("a/1.1", ""))];
-        let revision = member.apply(Command::Txn(txn(vec![], both, vec![]))).revision;
+        let revision = member.apply(Command::txn(txn(vec![], both, vec![]))).revision;
         if restarts {
             member.restart();
         }
@@ -161,9 +161,9 @@ fn a_key_that_is_created_in_the_revision_of_its_end_counts_the_same_after_a_rest
 #[test]
 fn garbage_that_a_hash_has_read_just_before_its_removal_does_not_count() {
     let mut member = Member::new();
-    let record = member.apply(Command::Put(put("a", ""))).events.remove(0).record;
-    member.ok(Command::DeleteRange(delete(one("a"))));
-    let revision = member.apply(Command::Put(put("b", ""))).revision;
+    let record = member.apply(Command::put(put("a", ""))).events.remove(0).record;
+    member.ok(Command::delete(delete(one("a"))));
+    let revision = member.apply(Command::put(put("b", ""))).revision;
     member.ok(Command::Compact { revision });
     member.scrub_all();
     assert!(!member.machine.history.survives(&record, revision));
@@ -174,7 +174,7 @@ fn a_transaction_is_charged_for_the_places_that_have_ended() {
     let mut member = with_sessions();
     (1..=2_000).for_each(|id| _ = member.ok(enter(1, id, &[("a", WRITE)])));
     let old = Range { revision: member.view().revision(), ..Range::all(everything()) };
-    member.ok(Command::DeleteRange(delete(everything())));
+    member.ok(Command::delete(delete(everything())));
     let reads = txn(vec![], vec![TxnOp::Range(old); 600], vec![]);
     assert!(member.view().check_txn_cost(10_000, &reads).is_none());
 }

@@ -5,15 +5,15 @@ use super::sessions::{WRITE, command, enter, leave, open};
 use super::*;
 
 const ADDRESS: &str = "10.0.0.9:1";
-const REVOKE: EndingCall = EndingCall::LeaseRevoke { id: LeaseId(1) };
+const REVOKE: Command = Command::revoke(LeaseId(1));
 
-pub(super) fn call(call: EndingCall) -> Command {
-    Command::Ending(Ending::Call { client: ADDRESS.to_owned(), call })
+pub(super) fn call(command: Command) -> Command {
+    from_address(ADDRESS, command)
 }
 
 fn write(write: KvWrite) -> Command {
-    let write = Fenced { fences: Vec::new(), write };
-    Command::WriteFrom(WriteFrom { client: ADDRESS.to_owned(), write })
+    let write = Write::new(write);
+    Command::Write(Write { client: ADDRESS.to_owned(), ..write })
 }
 
 fn delete_queue() -> Command {
@@ -29,7 +29,7 @@ fn held(version: u32, has_session: bool) -> (Member, Bytes, i64) {
     let mut member = teams(version);
     let commands = match has_session {
         true => [open(1), enter(1, 1, &[("n", WRITE)])],
-        false => [grant(1, 60), Command::Put(put_on("n/1", "", 1))],
+        false => [grant(1, 60), Command::put(put_on("n/1", "", 1))],
     };
     commands.into_iter().for_each(|command| _ = member.by("red", command).unwrap());
     let record = member.machine.queue(b"n", 1).0.remove(0).record;
@@ -39,7 +39,7 @@ fn held(version: u32, has_session: bool) -> (Member, Bytes, i64) {
 /// Returns the number of new losses.
 fn report(member: &mut Member, user: &str, token: i64, cause: GiveUpCause) -> usize {
     let hold = GivenUpHold { name: key("n"), token, cause };
-    member.by(user, Command::Ending(Ending::GivenUp(vec![hold; 2]))).unwrap();
+    member.by(user, Command::ReportLosses(vec![hold; 2])).unwrap();
     member.machine.given_up_holds().len()
 }
 
@@ -55,15 +55,19 @@ fn each_call_that_ends_a_place_is_named() {
     ] {
         for (way, end) in ends.into_iter().enumerate() {
             let (mut member, key, create_revision) = held(ENDINGS_SINCE, has_session);
-            let unlock = call(EndingCall::Unlock { key: key.clone() });
-            let resign = call(EndingCall::Leave { key, create_revision });
+            let unlock = call(unlock(key.clone()));
+            let resign = call(resign(key, create_revision));
             let command = [call(REVOKE), delete_queue(), unlock, resign][way].clone();
             assert!(member.apply(command.clone()).reply.is_err(), "it needs a login");
             member.by(user, command).unwrap();
             member.reload();
             let place = latest(&member, "n");
-            let taker = place.taker.unwrap();
-            assert_eq!((place.end, &*taker.user, &*taker.client), (end, user, ADDRESS), "{way}");
+            let ended_by = place.ended_by.unwrap();
+            assert_eq!(
+                (place.end, &*ended_by.user, &*ended_by.client),
+                (end, user, ADDRESS),
+                "{way}"
+            );
         }
     }
 }
@@ -75,7 +79,7 @@ fn a_release_over_the_connection_of_the_holder_names_no_caller() {
         member.by("red", command).unwrap();
     }
     let place = latest(&member, "n");
-    assert_eq!((place.end, place.taker), (End::Released, None));
+    assert_eq!((place.end, place.ended_by), (End::Released, None));
 }
 
 #[test]
@@ -83,7 +87,7 @@ fn an_earlier_cluster_version_keeps_its_rows() {
     let (mut member, ..) = held(ENDINGS_SINCE - 1, false);
     member.by("blue", delete_queue()).unwrap();
     let place = latest(&member, "n");
-    assert_eq!((place.end, place.taker), (End::Released, None));
+    assert_eq!((place.end, place.ended_by), (End::Released, None));
 }
 
 #[test]
@@ -102,7 +106,7 @@ fn only_the_first_report_of_the_holder_turns_its_release_into_a_loss() {
         assert_eq!(GiveUpCause::ALL.map(|it| report(&mut member, "red", token, it)), [0, 0]);
         let (place, code) = member.machine.past_jobs(b"n").remove(0);
         assert_eq!((place.end, code), (End::Expired, Some(3)));
-        assert_eq!(place.taker.unwrap().reason, cause.name());
+        assert_eq!(place.ended_by.unwrap().reason, cause.name());
     }
 }
 
@@ -119,15 +123,15 @@ fn a_report_does_not_replace_the_cause_that_the_cluster_has_seen() {
 
 #[test]
 fn a_crash_is_a_loss_that_names_its_reporter() {
-    let crash = || call(EndingCall::Crash { id: LeaseId(1) });
+    let crash = || call(crash(LeaseId(1)));
     assert_eq!(crash().since(), 6);
     let (mut member, ..) = held(6, true);
     member.by("red", crash()).unwrap();
-    let PastPlace { end, taker, .. } = latest(&member, "n");
+    let PastPlace { end, ended_by, .. } = latest(&member, "n");
     let (reason, user, client) = ("crashed".to_owned(), "red".to_owned(), ADDRESS.to_owned());
     assert_eq!(
-        (end, taker),
-        (End::Expired, Some(Taker { by: String::new(), reason, user, client }))
+        (end, ended_by),
+        (End::Expired, Some(EndedBy { by: String::new(), reason, user, client }))
     );
     assert_eq!(member.by("red", crash()).unwrap_err(), Rejection::LeaseNotFound(LeaseId(1)));
 }
@@ -149,22 +153,27 @@ fn a_request_that_waits_for_one_name_has_held_none() {
 fn held_without_a_lease(number: u32) -> Member {
     let mut member = Member::new();
     member.ok(Command::RaiseVersion(ClusterVersion { number, ..ClusterVersion::SUPPORTED }));
-    member.ok(Command::LeaseGrantForLock { id: LeaseId(1), ttl_seconds: 60 });
-    let enqueue = Enqueue { name: key("n"), lease: LeaseId(1), value: key(""), rewrite: false };
+    member.ok(Command::LeaseGrant { id: LeaseId(1), ttl_seconds: 60, is_for_lock: true });
+    let enqueue = Join::new(key("n"), LeaseId(1));
     let (owner, client) = (String::new(), ADDRESS.to_owned());
-    member.ok(Command::Join(Join { enqueue, owner, client, session: true, only_if_free: false }));
+    member.ok(Command::Join(Join {
+        owner: Some(owner),
+        client: Some(client),
+        owns_lease: true,
+        ..enqueue
+    }));
     member.restart();
     member
 }
 
 #[test]
 fn unlock_and_resign_end_a_lease_that_the_server_made_unless_it_has_other_keys() {
-    let resign = EndingCall::Leave { key: key("n/1"), create_revision: 2 };
-    for release in [EndingCall::Unlock { key: key("n/1") }, resign] {
+    let resign = resign(key("n/1"), 2);
+    for release in [unlock(key("n/1")), resign] {
         for (version, has_data, stays) in [(7, false, false), (7, true, true), (6, false, true)] {
             let mut member = held_without_a_lease(version);
             if has_data {
-                member.ok(Command::Put(put_on("data", "v", 1)));
+                member.ok(Command::put(put_on("data", "v", 1)));
             }
             assert_eq!(member.ok(call(release.clone())), Reply::Left(true));
             assert_eq!(member.machine.leases().contains(LeaseId(1)), stays);
@@ -183,12 +192,12 @@ fn a_caller_without_a_lease_may_release_by_deleting_its_key() {
 
 #[test]
 fn the_history_explains_the_expiry_of_a_lease_that_the_server_made() {
-    for (version, reason) in [(7, Some(Ender::NO_LEASE)), (6, None)] {
+    for (version, reason) in [(7, Some(EndedBy::NO_LEASE)), (6, None)] {
         let mut member = held_without_a_lease(version);
         let leases = vec![ExpiredLease { id: LeaseId(1), renewed_at_index: 2 }];
         member.apply_at(60_000, Command::LeaseExpire { term: 1, leases });
         member.restart();
-        let PastPlace { end, taker, .. } = latest(&member, "n");
-        assert_eq!((end, taker.as_ref().map(|it| &*it.reason)), (End::Expired, reason));
+        let PastPlace { end, ended_by, .. } = latest(&member, "n");
+        assert_eq!((end, ended_by.as_ref().map(|it| &*it.reason)), (End::Expired, reason));
     }
 }

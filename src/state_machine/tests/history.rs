@@ -11,15 +11,15 @@ fn current() -> Member {
 fn join(member: &mut Member, name: &str, lease: i64, owner: &str) -> i64 {
     member.apply(grant(lease, 60));
     let (name, lease) = (key(name), LeaseId(lease));
-    let enqueue = Enqueue { name, lease, value: Bytes::new(), rewrite: false };
+    let enqueue = Join::new(name, lease);
     let (owner, client) = (owner.to_owned(), "client".to_owned());
-    let join = Join { enqueue, owner, client, session: false, only_if_free: false };
+    let join = Join { owner: Some(owner), client: Some(client), ..enqueue };
     member.apply(Command::Join(join)).revision
 }
 
 fn release(name: &str, token: i64, lease: i64, forced: Option<Force>) -> Command {
-    let release = Release { name: key(name), token, forced };
-    Command::ReleaseFrom(ReleaseFrom { release, lease: LeaseId(lease), client: "other".into() })
+    let release = Release { forced, ..Release::new(key(name), token) };
+    Command::Release(Release { lease: LeaseId(lease), client: Some("other".into()), ..release })
 }
 
 /// Takes a place in the queue `name` and gives it up. Returns its token.
@@ -51,9 +51,9 @@ fn a_row_has_the_times_of_its_place_and_who_took_it_by_force() {
     assert_eq!((bob.token, &*bob.owner, bob.end), (second, "bob", End::Forced));
     let times = (bob.joined_at, bob.granted_at, bob.ended_at);
     assert_eq!(times, (Timestamp(100), Some(Timestamp(300)), Timestamp(700)));
-    let taker = bob.taker.as_ref().unwrap();
-    assert_eq!([&taker.by, &taker.reason, &taker.client], ["ops", "stuck", "other"]);
-    assert_eq!((&alice.taker, past(&member, "n/").len()), (&None, 0));
+    let ended_by = bob.ended_by.as_ref().unwrap();
+    assert_eq!([&ended_by.by, &ended_by.reason, &ended_by.client], ["ops", "stuck", "other"]);
+    assert_eq!((&alice.ended_by, past(&member, "n/").len()), (&None, 0));
 }
 
 #[test]
@@ -64,18 +64,18 @@ fn each_way_to_end_a_place_has_its_cause() {
     member.ok(release("n", token, 0, None));
     assert_eq!(last_end(&member), End::ReleasedByOther);
     join(&mut member, "n", 1, "me");
-    member.ok(Command::DeleteRange(delete(one("n/1"))));
+    member.ok(Command::delete(delete(one("n/1"))));
     assert_eq!(last_end(&member), End::Deleted);
-    member.ok(Command::Put(put_on("n/1", "", 1)));
-    member.ok(Command::DeleteRange(delete(one("n/1"))));
+    member.ok(Command::put(put_on("n/1", "", 1)));
+    member.ok(Command::delete(delete(one("n/1"))));
     assert_eq!(last_end(&member), End::Released, "that is how a recipe releases");
     join(&mut member, "n", 1, "me");
-    member.ok(Command::LeaseRevoke { id: LeaseId(1) });
+    member.ok(Command::revoke(LeaseId(1)));
     assert_eq!(last_end(&member), End::Revoked);
     join(&mut member, "n", 2, "me");
-    member.ok(Command::Put(put("n/2", "")));
-    member.ok(Command::LeaseRevoke { id: LeaseId(2) });
-    member.ok(Command::Unlock { key: key("n/2") });
+    member.ok(Command::put(put("n/2", "")));
+    member.ok(Command::revoke(LeaseId(2)));
+    member.ok(unlock(key("n/2")));
     assert_eq!(last_end(&member), End::Detached);
     join(&mut member, "n", 3, "me");
     let renewed_at_index = member.machine.leases().get(LeaseId(3)).unwrap().renewed_at_index;
@@ -126,12 +126,12 @@ fn beyond_the_limits_of_all_locks_the_oldest_rows_go() {
         cycle(&mut member, "oldest", "");
         for number in 0..locks {
             if owner.is_empty() {
-                member.ok(Command::Put(put_on(&format!("{number}/1"), "", 1)));
+                member.ok(Command::put(put_on(&format!("{number}/1"), "", 1)));
             } else {
                 join(&mut member, &number.to_string(), 1, &owner);
             }
         }
-        member.ok(Command::LeaseRevoke { id: LeaseId(1) });
+        member.ok(Command::revoke(LeaseId(1)));
         member.restart();
         let rows: usize = (0..locks).map(|number| past(&member, &number.to_string()).len()).sum();
         assert_eq!(rows, if owner.is_empty() { 20_000 } else { 63 });

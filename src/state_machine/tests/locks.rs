@@ -4,16 +4,9 @@ use super::*;
 
 fn join(name: &str, lease: i64, owner: &str) -> Join {
     Join {
-        enqueue: Enqueue {
-            name: key(name),
-            lease: LeaseId(lease),
-            value: Bytes::new(),
-            rewrite: false,
-        },
-        owner: owner.to_owned(),
-        client: "c:1".to_owned(),
-        session: false,
-        only_if_free: false,
+        owner: Some(owner.to_owned()),
+        client: Some("c:1".to_owned()),
+        ..Join::new(key(name), LeaseId(lease))
     }
 }
 
@@ -32,12 +25,12 @@ fn owners(member: &Member, name: &str) -> String {
 }
 
 fn release(name: &str, token: i64) -> Command {
-    Command::Release(Release { name: key(name), token, forced: None })
+    Command::Release(Release::new(key(name), token))
 }
 
 fn force(name: &str, token: i64) -> Command {
     let force = Force { by: "op".into(), reason: "stuck".into() };
-    Command::Release(Release { name: key(name), token, forced: Some(force) })
+    Command::Release(Release { forced: Some(force), ..Release::new(key(name), token) })
 }
 
 #[test]
@@ -49,7 +42,7 @@ fn a_place_has_its_owner_and_times_until_its_key_is_deleted() {
     member.apply_at(100, Command::Join(join("n", 1, "alice"))).reply.unwrap();
     member.apply_at(200, Command::Join(join("n", 2, "bob"))).reply.unwrap();
     // A place that was not created by our own API has no owner.
-    member.ok(Command::Put(put_on("n/3", "", 3)));
+    member.ok(Command::put(put_on("n/3", "", 3)));
     assert_eq!(owners(&member, "n"), "alice:100-100 bob:200- ?");
     // The call is repeated, perhaps through another member: place and times stay.
     let again = member.apply_at(300, Command::Join(join("n", 2, "bobby")));
@@ -59,7 +52,7 @@ fn a_place_has_its_owner_and_times_until_its_key_is_deleted() {
     assert_eq!(owners(&member, "n"), "alice:100-100 bobby:200- ?");
     member.apply_at(400, release("n", 2)).reply.unwrap();
     assert_eq!(owners(&member, "n"), "bobby:200-400 ?");
-    member.ok(Command::LeaseRevoke { id: LeaseId(2) });
+    member.ok(Command::revoke(LeaseId(2)));
     assert_eq!(owners(&member, "n"), "?");
     assert!(member.machine.place_info(b"n/2").is_none());
     member.restart();
@@ -68,9 +61,8 @@ fn a_place_has_its_owner_and_times_until_its_key_is_deleted() {
 
 /// Joins a queue like etcd's services.
 fn enqueue_from(client: &str, name: &str, lease: i64) -> Command {
-    let Join { enqueue, .. } = join(name, lease, "");
-    let join = JoinKind::EnqueueFrom { enqueue, client: client.to_owned() };
-    Command::JoinWithClaim(JoinWithClaim { claim: Claim::new(String::new(), 7), join })
+    let (claim, client) = (Some(Claim::new(String::new(), 7)), Some(client.to_owned()));
+    Command::Join(Join { claim, client, ..Join::new(key(name), LeaseId(lease)) })
 }
 
 #[test]
@@ -121,7 +113,7 @@ fn a_release_ends_the_lease_that_was_created_for_the_place_and_no_other() {
     let mut member = Member::new();
     member.ok(grant(1, 60));
     member.ok(grant(2, 60));
-    member.ok(Command::Join(Join { session: true, ..join("n", 1, "") }));
+    member.ok(Command::Join(Join { owns_lease: true, ..join("n", 1, "") }));
     member.ok(Command::Join(join("n", 2, "")));
     assert_eq!(member.ok(release("n", 7)), Reply::Left(false));
     assert_eq!(member.ok(release("m", 2)), Reply::Left(false));
@@ -131,7 +123,7 @@ fn a_release_ends_the_lease_that_was_created_for_the_place_and_no_other() {
     assert_eq!(member.ok(release("n", 3)), Reply::Left(true));
     assert!(member.machine.leases().contains(LeaseId(2)));
     // Only a forced release deletes the key of an application.
-    member.ok(Command::Put(put("n/5", "data")));
+    member.ok(Command::put(put("n/5", "data")));
     assert_eq!(member.ok(release("n", 6)), Reply::Left(false));
     assert_eq!(member.ok(force("n", 6)), Reply::Left(true));
     assert_eq!(member.pairs(), "");
@@ -140,8 +132,8 @@ fn a_release_ends_the_lease_that_was_created_for_the_place_and_no_other() {
 #[test]
 fn a_release_takes_no_other_lock_from_the_lease_that_was_created_for_its_place() {
     let by_claim = |member: &mut Member| {
-        let (claim, join) = (Claim::new(String::new(), 7), JoinKind::Join(join("n", 1, "")));
-        let again = Command::JoinWithClaim(JoinWithClaim { claim: claim.clone(), join });
+        let (claim, join) = (Claim::new(String::new(), 7), join("n", 1, ""));
+        let again = Command::Join(Join { claim: Some(claim.clone()), ..join });
         assert!(matches!(member.ok(again), Reply::Enqueued(Enqueued { created: false, .. })));
         let creator = Claim::new(String::new(), 1).on_key(true);
         for (claim, left) in [(claim, Reply::StillClaimed), (creator, Reply::Left(true))] {
@@ -157,7 +149,7 @@ fn a_release_takes_no_other_lock_from_the_lease_that_was_created_for_its_place()
         let mut member = Member::new();
         member.ok(grant(1, 60));
         member.ok(grant(2, 60));
-        member.ok(Command::Join(Join { session: true, ..join("n", 1, "") }));
+        member.ok(Command::Join(Join { owns_lease: true, ..join("n", 1, "") }));
         member.ok(Command::Join(join("m", 1, "")));
         member.ok(Command::Join(join("m", 2, "")));
         release(&mut member);
@@ -229,7 +221,7 @@ fn names_of_locks_are_returned_in_pages() {
         member.ok(Command::Join(join(name, 1, "")));
     }
     // These keys look like queues and are not.
-    member.ok(Command::Put(put("b/2x/abc", "")));
+    member.ok(Command::put(put("b/2x/abc", "")));
     let page = |prefix: &str, after: Option<&str>, limit, max_checked| {
         let after = after.map(str::as_bytes);
         let (names, next) =

@@ -334,7 +334,7 @@ impl Model {
         if raised(AlarmKind::Corrupt) && !harmless.contains(&name) {
             return Err(Rejection::Corrupt);
         }
-        let grows = ["LeaseGrant", "Enqueue", "Join", "JoinWithClaim", "Proclaim"].contains(&name);
+        let grows = ["LeaseGrant", "Join", "Proclaim"].contains(&name);
         // A put anywhere in the command.
         if raised(AlarmKind::NoSpace) && (grows || text.contains("Put {")) {
             return Err(Rejection::NoSpace);
@@ -352,26 +352,15 @@ impl Model {
             Command::Alarm(AlarmAction::BeginDigest) => Reply::Done,
             Command::Auth(_) => unreachable!("the model has no users"),
             Command::Session(_)
-            | Command::FencedShared { .. }
             | Command::ExpireRequests(_)
-            | Command::Ending(_)
+            | Command::ReportLosses(_)
             | Command::Note(_) => {
                 unreachable!("see `sessions.rs`")
             }
             Command::Alarm(AlarmAction::Clear(alarm)) => {
                 Reply::Alarm(self.alarms.remove(alarm).then_some(*alarm))
             }
-            Command::Put(put) => {
-                self.lease_exists(put.lease)?;
-                self.keeps_something_present(put)?;
-                Reply::Put(work.put(put))
-            }
-            Command::DeleteRange(delete) => Reply::DeleteRange(work.delete_range(delete)),
-            Command::Txn(txn) => {
-                self.check(txn, true)?;
-                self.check(txn, false)?;
-                Reply::Txn(self.run(work, txn))
-            }
+            Command::Write(write) => return self.write(work, write),
             Command::Compact { revision } => {
                 if *revision <= self.compacted {
                     let oldest = self.compacted;
@@ -381,8 +370,7 @@ impl Model {
                 self.compacted = *revision;
                 Reply::Compacted
             }
-            Command::LeaseGrant { id, ttl_seconds }
-            | Command::LeaseGrantForLock { id, ttl_seconds } => {
+            Command::LeaseGrant { id, ttl_seconds, .. } => {
                 if self.leases.contains_key(&id.0) {
                     return Err(Rejection::LeaseExists(*id));
                 }
@@ -392,7 +380,7 @@ impl Model {
                 self.renew(work, id.0);
                 Reply::LeaseGranted { id: *id, ttl_seconds }
             }
-            Command::LeaseRevoke { id } => {
+            Command::LeaseRevoke { id, .. } => {
                 self.lease_exists(Some(*id))?;
                 self.end(work, &[id.0]);
                 Reply::LeaseRevoked
@@ -416,6 +404,30 @@ impl Model {
             }
             Command::Tick | Command::PublishMember { .. } | Command::RaiseVersion(_) => Reply::Done,
             command => return self.queue_command(work, command),
+        })
+    }
+
+    fn write(&self, work: &mut Work, write: &Write) -> Result<Reply, Rejection> {
+        for Fence { name, token } in &write.fences {
+            let owner =
+                head(&work.pairs, name).filter(|it| parse_key(it.key()).unwrap().1 == it.lease().0);
+            if owner.is_none_or(|owner| owner.create_revision() != *token) {
+                return Err(Rejection::StaleFence { token: *token });
+            }
+        }
+        Ok(match &write.op {
+            KvWrite::Put(put) => {
+                self.lease_exists(put.lease)?;
+                self.keeps_something_present(put)?;
+                Reply::Put(work.put(put))
+            }
+            KvWrite::DeleteRange(delete) => Reply::DeleteRange(work.delete_range(delete)),
+            KvWrite::Txn(txn) => {
+                self.check(txn, true)?;
+                self.check(txn, false)?;
+                Reply::Txn(self.run(work, txn))
+            }
+            KvWrite::DeleteData(_) => unreachable!("the model gets only writes of version 0"),
         })
     }
 
@@ -552,7 +564,7 @@ fn check_reads(seed: u64, random: &mut Random, member: &Member, model: &Model) {
 pub fn bias_to_edge_cases(random: &mut Random, command: &mut Command, machine: &Machine) {
     let present = |key: &Bytes| machine.store().view().get(key);
     match command {
-        Command::Leave { key, create_revision }
+        Command::Leave { key, create_revision, .. }
         | Command::Withdraw { key, create_revision, .. }
             if !random.one_in(4) =>
         {
@@ -574,8 +586,8 @@ pub fn bias_to_edge_cases(random: &mut Random, command: &mut Command, machine: &
         Command::Proclaim(proclaim) if random.one_in(2) => {
             proclaim.create_revision = present(&proclaim.key).map_or(0, |it| it.create_revision());
         }
-        Command::Fenced(fenced) => {
-            for fence in fenced.fences.iter_mut().filter(|_| !random.one_in(3)) {
+        Command::Write(write) => {
+            for fence in write.fences.iter_mut().filter(|_| !random.one_in(3)) {
                 fence.token =
                     machine.queue_head(&fence.name).map_or(0, |owner| owner.create_revision());
             }
@@ -650,7 +662,7 @@ fn read_only_transactions_have_the_same_answer_with_and_without_an_entry() {
             keep_reads(&mut txn);
             let read = member.view().read_txn(&txn).map(Reply::Txn);
             assert_eq!(
-                member.apply(Command::Txn(txn)).reply,
+                member.apply(Command::txn(txn)).reply,
                 read.map_err(Rejection::from),
                 "seed {seed}"
             );

@@ -85,14 +85,13 @@ fn large(lease: i64, id: u64) -> Command {
 }
 
 fn campaign(lease: i64, value: &str) -> Command {
-    let enqueue =
-        Enqueue { name: key("e"), lease: LeaseId(lease), value: key(value), rewrite: true };
+    let enqueue = Join { value: key(value), rewrite: true, ..Join::new(key("e"), LeaseId(lease)) };
     let claim = Claim::new(String::new(), 7);
-    Command::JoinWithClaim(JoinWithClaim { claim, join: JoinKind::Enqueue(enqueue) })
+    Command::Join(Join { claim: Some(claim), ..enqueue })
 }
 
 fn revoke(lease: i64) -> Command {
-    Command::LeaseRevoke { id: LeaseId(lease) }
+    Command::revoke(LeaseId(lease))
 }
 
 #[test]
@@ -132,9 +131,9 @@ fn only_its_user_and_administrators_use_the_lease_of_a_session_without_a_place()
     let nested = TxnOp::Txn(txn(vec![], vec![TxnOp::Put(attach())], vec![]));
     for attempt in [
         revoke(BLUE),
-        Command::Put(attach()),
-        Command::Txn(txn(vec![], vec![nested], vec![])),
-        Command::Fenced(Fenced { fences: vec![], write: KvWrite::Put(attach()) }),
+        Command::put(attach()),
+        Command::txn(txn(vec![], vec![nested], vec![])),
+        Command::Write(Write::new(KvWrite::Put(attach()))),
         campaign(BLUE, ""),
     ] {
         let answer = |version, of_blue: &[Command], user| {
@@ -145,7 +144,7 @@ fn only_its_user_and_administrators_use_the_lease_of_a_session_without_a_place()
             member.by(user, attempt.clone())
         };
         let life =
-            [open(BLUE), enter(BLUE, 1, &[("n", WRITE)]), leave(BLUE, 1), Command::Put(attach())];
+            [open(BLUE), enter(BLUE, 1, &[("n", WRITE)]), leave(BLUE, 1), Command::put(attach())];
         for steps in [1, 3, 4] {
             assert_eq!(answer(4, &life[..steps], "red"), DENIED, "{attempt:?}");
         }
@@ -160,7 +159,9 @@ fn only_its_user_and_administrators_use_the_lease_of_a_session_without_a_place()
 #[test]
 fn a_full_store_grants_locks_and_refuses_other_writes() {
     let mut member = full(4);
-    member.by("red", Command::LeaseGrantForLock { id: LeaseId(3), ttl_seconds: 60 }).unwrap();
+    member
+        .by("red", Command::LeaseGrant { id: LeaseId(3), ttl_seconds: 60, is_for_lock: true })
+        .unwrap();
     member.by("red", campaign(3, "a")).unwrap();
     let create_revision = member.view().revision();
     let proclaim =
@@ -169,7 +170,7 @@ fn a_full_store_grants_locks_and_refuses_other_writes() {
     member.by("blue", open(4)).unwrap();
     member.by("blue", enter(4, 1, &[("m", WRITE), ("n", WRITE)])).unwrap();
     let once = with_value(RED, 1, key("holdfast:once"));
-    for other in [grant(5, 60), Command::Put(put_on("n/3", "", 3)), once] {
+    for other in [grant(5, 60), Command::put(put_on("n/3", "", 3)), once] {
         assert_eq!(member.by("red", other), NO_SPACE);
     }
     member.reload();

@@ -14,11 +14,8 @@ fn latest() -> Member {
 
 fn enqueue(name: &str, lease: i64) -> Command {
     let (name, lease, value) = (key(name), LeaseId(lease), Bytes::new());
-    let join = JoinKind::EnqueueFrom {
-        enqueue: Enqueue { name, lease, value, rewrite: false },
-        client: "10.0.0.1:5".to_owned(),
-    };
-    Command::JoinWithClaim(JoinWithClaim { claim: Claim::new(String::new(), 7), join })
+    let join = Join { client: Some("10.0.0.1:5".to_owned()), value, ..Join::new(name, lease) };
+    Command::Join(Join { claim: Some(Claim::new(String::new(), 7)), ..join })
 }
 
 /// Joins the queue like our own services. Returns whether the lock is granted.
@@ -31,8 +28,8 @@ fn lock(member: &mut Member, name: &str, lease: i64) -> bool {
 
 /// A write of a recipe.
 fn write_from(client: &str, write: KvWrite) -> Command {
-    let write = Fenced { fences: Vec::new(), write };
-    Command::WriteFrom(WriteFrom { client: client.to_owned(), write })
+    let write = Write::new(write);
+    Command::Write(Write { client: client.to_owned(), ..write })
 }
 
 /// The keys of a queue; a star marks those that are not attached to their leases.
@@ -59,15 +56,15 @@ fn recipes_of_every_language_and_our_services_are_in_one_queue() {
     for id in [NPM, 0x4d, 0x5e, 78] {
         member.ok(grant(id, 60));
     }
-    member.ok(Command::Put(put_on("election/db/3943643195090703620", "node", NPM)));
+    member.ok(Command::put(put_on("election/db/3943643195090703620", "node", NPM)));
     assert!(!lock(&mut member, "election/db", 0x4d));
-    member.ok(Command::Put(put_on("election/db/5e", "go", 0x5e)));
-    member.ok(Command::Put(put_on("election/db/78", "vitess", 78)));
+    member.ok(Command::put(put_on("election/db/5e", "go", 0x5e)));
+    member.ok(Command::put(put_on("election/db/78", "vitess", 78)));
     let all = "election/db/3943643195090703620 election/db/4d election/db/5e election/db/78";
     assert_eq!(queue(&member, "election/db"), all);
     member.restart();
     assert_eq!(queue(&member, "election/db"), all);
-    let ended = member.apply(Command::LeaseRevoke { id: LeaseId(NPM) });
+    let ended = member.apply(Command::revoke(LeaseId(NPM)));
     assert_eq!(heads(&ended), [(key("election/db/4d"), true)]);
 }
 
@@ -77,32 +74,32 @@ fn data_below_a_lock_is_not_a_place() {
     member.ok(grant(1, 60));
     member.ok(grant(2, 60));
     for (name, last) in [("jobs", "alpha"), ("tasks", "1042"), ("orders", "beef"), ("own", "2")] {
-        member.ok(Command::Put(put(&format!("{name}/{last}"), "data")));
+        member.ok(Command::put(put(&format!("{name}/{last}"), "data")));
         // Attached to a lease that it does not name.
-        member.ok(Command::Put(put_on(&format!("{name}/ab"), "data", 1)));
+        member.ok(Command::put(put_on(&format!("{name}/ab"), "data", 1)));
         for _ in 0..2 {
             assert!(member.machine.queue_head(name.as_bytes()).is_none(), "{name}");
             member.restart();
         }
         assert!(lock(&mut member, name, 1), "{name}");
         assert_eq!(queue(&member, name), format!("{name}/1"));
-        member.ok(Command::DeleteRange(delete(one(&format!("{name}/{last}")))));
+        member.ok(Command::delete(delete(one(&format!("{name}/{last}")))));
         assert_eq!(queue(&member, name), format!("{name}/1"));
     }
 }
 
 #[test]
 fn a_key_on_another_lease_keeps_others_out_as_long_as_it_exists() {
-    let unlock = Command::Unlock { key: key("n/1") };
-    let expiry = Command::LeaseRevoke { id: LeaseId(3) };
+    let unlock = unlock(key("n/1"));
+    let expiry = Command::revoke(LeaseId(3));
     for (lease, end) in [(3, unlock.clone()), (3, expiry), (0, unlock)] {
         let mut member = latest();
         for id in [1, 2, 3] {
             member.ok(grant(id, 60));
         }
         assert!(lock(&mut member, "n", 1));
-        member.ok(Command::Put(put_on("n/1", "", lease)));
-        member.ok(Command::LeaseRevoke { id: LeaseId(1) });
+        member.ok(Command::put(put_on("n/1", "", lease)));
+        member.ok(Command::revoke(LeaseId(1)));
         assert_eq!(member.machine.queue_names(b"", None, 9, 9).0, ["n"], "an operator finds it");
         assert!(!lock(&mut member, "n", 2));
         member.restart();
@@ -111,7 +108,7 @@ fn a_key_on_another_lease_keeps_others_out_as_long_as_it_exists() {
         assert_eq!([queue(&member, "n"), queue(&restored, "n")], ["n/1* n/2"; 2]);
         // Another lease with the first id changes nothing.
         member.ok(grant(1, 60));
-        member.ok(Command::LeaseRevoke { id: LeaseId(1) });
+        member.ok(Command::revoke(LeaseId(1)));
         assert_eq!(heads(&member.apply(end)), [(key("n/2"), true)]);
         assert_eq!(member.pairs(), "n/2=");
     }
@@ -125,7 +122,7 @@ fn the_key_of_a_session_ends_with_it_even_on_another_lease() {
         for command in [open(1), grant(2, 600), grant(3, 1), enter(1, 1, &[("n", WRITE)])] {
             member.ok(command);
         }
-        member.ok(Command::Put(put_on("n/1.1", "", 3)));
+        member.ok(Command::put(put_on("n/1.1", "", 3)));
         assert!(!lock(&mut member, "n", 2));
         member.restart();
         let leases = Vec::from_iter(ended.iter().map(|id| ExpiredLease {
@@ -148,20 +145,20 @@ fn before_version_7_a_key_on_another_lease_becomes_data_when_its_own_lease_ends(
         }
         assert!(lock(&mut member, "n", 1) && !lock(&mut member, "n", 2));
         // Without a lease, and with another one.
-        member.ok(Command::Put(put("n/1", "data")));
+        member.ok(Command::put(put("n/1", "data")));
         assert_eq!(queue(&member, "n"), "n/1* n/2");
-        member.ok(Command::Put(put_on("n/1", "data", 3)));
+        member.ok(Command::put(put_on("n/1", "data", 3)));
         assert_eq!(queue(&member, "n"), "n/1* n/2");
         if restarts {
             member.restart();
         }
-        let ended = member.apply(Command::LeaseRevoke { id: LeaseId(1) });
+        let ended = member.apply(Command::revoke(LeaseId(1)));
         assert_eq!(heads(&ended), [(key("n/2"), true)]);
         assert_eq!(queue(&member, "n"), "n/2");
         assert_eq!(member.pairs(), "n/1=data n/2=", "data is not lost");
         // A new lease with the same id does not return the place that was before the holder.
         member.ok(grant(1, 60));
-        member.ok(Command::Put(put_on("n/1", "", 1)));
+        member.ok(Command::put(put_on("n/1", "", 1)));
         assert_eq!(queue(&member, "n"), "n/2");
         assert_eq!(member.rejected(enqueue("n", 1)), Rejection::Detached(LeaseId(1)));
     }
@@ -174,15 +171,15 @@ fn a_holder_without_its_lease_can_unlock() {
     for by_token in [false, true] {
         assert!(lock(&mut member, "n", 1));
         let token = member.machine.queue_head(b"n").unwrap().create_revision();
-        member.ok(Command::Put(put("n/1", "an application's")));
+        member.ok(Command::put(put("n/1", "an application's")));
         let outcome = member.apply(match by_token {
-            true => Command::Release(Release { name: key("n"), token, forced: None }),
-            false => Command::Unlock { key: key("n/1") },
+            true => Command::Release(Release::new(key("n"), token)),
+            false => unlock(key("n/1")),
         });
         assert_eq!(outcome.reply, Ok(Reply::Left(true)));
     }
-    member.ok(Command::Put(put("n/1", "data")));
-    assert_eq!(member.ok(Command::Unlock { key: key("n/1") }), Reply::Left(false));
+    member.ok(Command::put(put("n/1", "data")));
+    assert_eq!(member.ok(unlock(key("n/1"))), Reply::Left(false));
 }
 
 #[test]
@@ -190,10 +187,10 @@ fn a_place_that_gets_its_lease_back_holds_its_lock_again() {
     let mut member = latest();
     member.ok(grant(1, 60));
     assert!(lock(&mut member, "n", 1));
-    member.ok(Command::Put(put("n/1", "")));
-    member.ok(Command::Put(put_on("n/1", "", 1)));
+    member.ok(Command::put(put("n/1", "")));
+    member.ok(Command::put(put_on("n/1", "", 1)));
     assert_eq!(queue(&member, "n"), "n/1");
-    member.ok(Command::LeaseRevoke { id: LeaseId(1) });
+    member.ok(Command::revoke(LeaseId(1)));
     assert_eq!(member.pairs(), "");
 }
 
@@ -201,7 +198,7 @@ fn a_place_that_gets_its_lease_back_holds_its_lock_again() {
 fn of_places_with_one_token_only_the_first_can_use_it() {
     let fenced = |token| {
         let fences = vec![Fence { name: key("n"), token }];
-        Command::Fenced(Fenced { fences, write: KvWrite::Put(put("x", "1")) })
+        Command::Write(Write { fences, ..Write::new(KvWrite::Put(put("x", "1"))) })
     };
     for order in [["n/1", "n/2", "n/3"], ["n/3", "n/1", "n/2"], ["n/2", "n/3", "n/1"]] {
         let mut member = latest();
@@ -209,15 +206,15 @@ fn of_places_with_one_token_only_the_first_can_use_it() {
             member.ok(grant(id, 60));
         }
         let puts = order.map(|name| TxnOp::Put(put_on(name, "", name[2..].parse().unwrap())));
-        member.ok(Command::Txn(txn(vec![], puts.into(), vec![])));
+        member.ok(Command::txn(txn(vec![], puts.into(), vec![])));
         assert_eq!(member.apply(fenced(2)).revision, 3);
         for id in [1, 2] {
-            member.ok(Command::LeaseRevoke { id: LeaseId(id) });
+            member.ok(Command::revoke(LeaseId(id)));
             member.restart();
             assert_eq!(member.rejected(fenced(2)), Rejection::StaleFence { token: 2 }, "{order:?}");
         }
         // A place that was created alone has a valid token.
-        member.ok(Command::LeaseRevoke { id: LeaseId(3) });
+        member.ok(Command::revoke(LeaseId(3)));
         member.ok(grant(1, 60));
         assert!(lock(&mut member, "n", 1));
         let token = member.machine.queue_head(b"n").unwrap().create_revision();
@@ -251,8 +248,8 @@ fn the_place_of_a_recipe_has_address_user_and_times() {
 }
 
 fn release_from(lease: i64, client: &str, token: i64) -> Command {
-    let release = Release { name: key("n"), token, forced: None };
-    Command::ReleaseFrom(ReleaseFrom { release, lease: LeaseId(lease), client: client.to_owned() })
+    let release = Release::new(key("n"), token);
+    Command::Release(Release { lease: LeaseId(lease), client: Some(client.to_owned()), ..release })
 }
 
 #[test]
@@ -297,13 +294,13 @@ fn places_of_version_0_are_registered_when_the_version_rises() {
     for id in [1, 2, 3, 0xbeef, NPM] {
         member.ok(grant(id, 60));
     }
-    member.ok(Command::LeaseRevoke { id: LeaseId(0xbeef) });
-    member.ok(Command::Put(put("n/beef", "data")));
+    member.ok(Command::revoke(LeaseId(0xbeef)));
+    member.ok(Command::put(put("n/beef", "data")));
     assert!(!lock(&mut member, "n", 1), "the behaviour of version 0");
-    member.ok(Command::Put(put_on("n/2", "", 2)));
-    member.ok(Command::Put(put("n/2", "an application's")));
+    member.ok(Command::put(put_on("n/2", "", 2)));
+    member.ok(Command::put(put("n/2", "an application's")));
     let npm = format!("m/{NPM}");
-    member.ok(Command::Put(put_on(&npm, "node", NPM)));
+    member.ok(Command::put(put_on(&npm, "node", NPM)));
     assert!(lock(&mut member, "m", 3), "the behaviour of version 0");
     let raised = member.apply(Command::RaiseVersion(ClusterVersion::SUPPORTED));
     assert_eq!(heads(&raised), [(key("n/1"), true)]);
@@ -315,7 +312,7 @@ fn places_of_version_0_are_registered_when_the_version_rises() {
         assert_eq!(member.machine.place_info(b"m/3").unwrap().client, "10.0.0.1:5");
         member.restart();
     }
-    member.ok(Command::Unlock { key: key("n/2") });
+    member.ok(unlock(key("n/2")));
     assert_eq!(queue(&member, "n"), "n/1");
     let again = member.apply(Command::RaiseVersion(ClusterVersion::SUPPORTED));
     assert_eq!((again.effects, queue(&member, "n")), (vec![], "n/1".to_owned()));

@@ -51,19 +51,19 @@ pub fn some_query(random: &mut Random, revision: i64) -> Range {
 fn some_entry(random: &mut Random, deletes_of_ten: u64) -> Command {
     let name = numbered(random.below(KEYS));
     if random.below(10) >= deletes_of_ten {
-        return Command::Put(put(&name, random.pick(&["x", "y", "z"])));
+        return Command::put(put(&name, random.pick(&["x", "y", "z"])));
     }
     match random.below(8) {
-        0 => Command::DeleteRange(delete(KeyRange::prefix(&name.as_bytes()[..6]))),
+        0 => Command::delete(delete(KeyRange::prefix(&name.as_bytes()[..6]))),
         1 => {
             let ops = vec![
                 TxnOp::DeleteRange(delete(one(&name))),
                 TxnOp::Put(put(&numbered(random.below(KEYS)), "t")),
                 TxnOp::Range(Range { limit: 3, ..Range::all(everything()) }),
             ];
-            Command::Txn(txn(vec![], ops, vec![]))
+            Command::txn(txn(vec![], ops, vec![]))
         }
-        _ => Command::DeleteRange(delete(one(&name))),
+        _ => Command::delete(delete(one(&name))),
     }
 }
 
@@ -133,7 +133,7 @@ fn pages_and_counts_equal_those_of_a_scan_at_any_revision() {
 fn counts_agree_with_scans_while_keys_are_created_and_deleted() {
     let mut member = Member::new();
     for number in 0..KEYS / 2 {
-        member.ok(Command::Put(put(&numbered(number), "x")));
+        member.ok(Command::put(put(&numbered(number), "x")));
     }
     let store = member.machine.store();
     let done = AtomicBool::new(false);
@@ -193,7 +193,7 @@ fn read_pages(mut pages: Pages, mut between: impl FnMut()) -> Result<(RangeReply
 fn large_pairs(member: &mut Member) {
     for number in 0..50 {
         let bytes = if number == 20 { PAGE_BYTES + 1 } else { PAGE_BYTES / 4 - number };
-        member.ok(Command::Put(put(&format!("p/{number:02}"), &"v".repeat(bytes))));
+        member.ok(Command::put(put(&format!("p/{number:02}"), &"v".repeat(bytes))));
     }
 }
 
@@ -217,9 +217,9 @@ fn all_pages_belong_to_the_revision_of_the_first_during_writes() {
                 let current = member.view().revision();
                 let pages = Pages::new(member.view(), query.clone());
                 let (reply, shown) = read_pages(pages, || {
-                    member.ok(Command::Put(put("p/99", "new")));
-                    member.ok(Command::DeleteRange(delete(one("p/99"))));
-                    member.ok(Command::Put(put("p/49", "changed")));
+                    member.ok(Command::put(put("p/99", "new")));
+                    member.ok(Command::delete(delete(one("p/99"))));
+                    member.ok(Command::put(put("p/49", "changed")));
                 })
                 .unwrap();
                 assert_eq!(reply, expected, "{limit} {range:?} {revision}");
@@ -246,7 +246,7 @@ fn pages_end_when_their_revision_is_compacted_and_not_before() {
     let mut member = Member::new();
     large_pairs(&mut member);
     let mut pages = Pages::new(member.view(), Range::all(everything()));
-    member.ok(Command::Put(put("later", "x")));
+    member.ok(Command::put(put("later", "x")));
     assert!(pages.next_page().unwrap().unwrap().end.is_none());
     member.ok(Command::Compact { revision: 51 });
     member.scrub_all();
@@ -266,9 +266,9 @@ fn pages_end_when_their_revision_is_compacted_and_not_before() {
 #[test]
 fn the_first_page_of_the_current_state_uses_a_newer_revision_after_a_compaction() {
     let mut member = Member::new();
-    member.ok(Command::Put(put("k", "old")));
+    member.ok(Command::put(put("k", "old")));
     let mut pages = Pages::new(member.view(), Range::all(everything()));
-    member.ok(Command::Put(put("k", "new")));
+    member.ok(Command::put(put("k", "new")));
     member.ok(Command::Compact { revision: 3 });
     member.scrub_all();
     let page = pages.next_page().unwrap().unwrap();
@@ -292,9 +292,9 @@ fn pages_refuse_the_revisions_a_range_refuses() {
 fn a_range_with_too_few_steps_returns_nothing_and_some_deleted_keys_take_steps() {
     let mut member = Member::new();
     for number in 0..300 {
-        member.ok(Command::Put(put(&format!("{number:03}"), "x")));
+        member.ok(Command::put(put(&format!("{number:03}"), "x")));
     }
-    member.ok(Command::DeleteRange(delete(KeyRange::prefix(b"1"))));
+    member.ok(Command::delete(delete(KeyRange::prefix(b"1"))));
     let view = member.view();
     let all = Range::all(everything());
     let backwards = Range { order: SortOrder::Descend, ..all.clone() };
@@ -321,7 +321,7 @@ fn a_scan_costs_by_the_living_keys_and_finds_them_at_every_revision() {
     let keys = |reply: &RangeReply| {
         Vec::from_iter(reply.records.iter().map(|it| it.key().escape_ascii().to_string()))
     };
-    member.ok(Command::Put(put("other", "")));
+    member.ok(Command::put(put("other", "")));
     for number in 0..3_000 {
         living.push(format!("n/{}.{number}", random.below(1_000)));
         let mut ops = vec![TxnOp::Put(put(&living[living.len() - 1], ""))];
@@ -330,7 +330,7 @@ fn a_scan_costs_by_the_living_keys_and_finds_them_at_every_revision() {
         }
         ops.push(TxnOp::Range(all.clone()));
         living.sort();
-        let Reply::Txn(reply) = member.ok(Command::Txn(txn(vec![], ops, vec![]))) else { panic!() };
+        let Reply::Txn(reply) = member.ok(Command::txn(txn(vec![], ops, vec![]))) else { panic!() };
         assert!(
             matches!(reply.responses.last(), Some(TxnOpReply::Range { reply, .. }) if keys(reply) == living)
         );
@@ -351,10 +351,10 @@ fn a_scan_costs_by_the_living_keys_and_finds_them_at_every_revision() {
 fn the_corrections_of_a_count_take_steps() {
     let mut member = Member::new();
     let puts = (0..400).map(|number| TxnOp::Put(put(&format!("{number:03}"), "x")));
-    member.ok(Command::Txn(txn(vec![], puts.collect(), vec![])));
+    member.ok(Command::txn(txn(vec![], puts.collect(), vec![])));
     // Readers get the counted keys of the 64th, and correct the newest count by the rest without steps.
     for number in 0..70 {
-        member.ok(Command::Put(put(&format!("later/{number}"), "x")));
+        member.ok(Command::put(put(&format!("later/{number}"), "x")));
     }
     let view = member.view();
     let count = |revision| Range { revision, count_only: true, ..Range::all(everything()) };
@@ -368,7 +368,7 @@ fn the_corrections_of_a_count_take_steps() {
 fn the_cost_of_a_transaction_is_measured_only_if_it_may_be_high() {
     let mut member = Member::new();
     let puts = (0..10_000).map(|number| TxnOp::Put(put(&format!("{number:05}"), "x")));
-    member.ok(Command::Txn(txn(vec![], puts.collect(), vec![])));
+    member.ok(Command::txn(txn(vec![], puts.collect(), vec![])));
     let view = member.view();
     let all = || Range::all(everything());
     let max = view.max_txn_steps();
@@ -416,9 +416,9 @@ fn changes_found_by_key_equal_those_of_the_journal() {
     let mut member = Member::new();
     for round in 0..1_500_i64 {
         let command = match random.below(8) {
-            0 => Command::Put(put("hot", &round.to_string())),
-            1 => Command::DeleteRange(delete(KeyRange::prefix(b"ho"))),
-            2 => Command::Txn(txn(
+            0 => Command::put(put("hot", &round.to_string())),
+            1 => Command::delete(delete(KeyRange::prefix(b"ho"))),
+            2 => Command::txn(txn(
                 vec![],
                 vec![TxnOp::Put(put("hos", "x")), TxnOp::Put(put("hot", "y"))],
                 vec![],
@@ -454,9 +454,9 @@ fn changes_found_by_key_equal_those_of_the_journal() {
 #[test]
 fn a_single_change_of_a_key_is_found_in_one_step_in_a_long_history() {
     let mut member = Member::new();
-    member.ok(Command::Put(put("quiet", "x")));
+    member.ok(Command::put(put("quiet", "x")));
     for number in 0..2_000 {
-        member.ok(Command::Put(put(&format!("busy/{}", number % 50), "x")));
+        member.ok(Command::put(put(&format!("busy/{}", number % 50), "x")));
     }
     let view = member.view();
     for range in [one("quiet"), KeyRange::prefix(b"q"), one("absent"), KeyRange::prefix(b"ab")] {

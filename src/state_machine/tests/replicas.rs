@@ -105,8 +105,8 @@ fn an_image_keeps_its_state_while_the_member_applies_entries() {
         }
         member.clear_alarms();
         let big = Put { value: Some(vec![7; 300_000].into()), ..put("big", "") };
-        member.ok(Command::Put(big.clone()));
-        member.ok(Command::Put(put("small", "1")));
+        member.ok(Command::put(big.clone()));
+        member.ok(Command::put(put("small", "1")));
         let hash = member.machine.hash();
         let mut image = member.machine.image();
         assert_eq!(image.revision(), member.machine.store().revision());
@@ -193,7 +193,7 @@ fn a_batch_of_many_entries_stores_the_state_after_the_last() {
 fn an_inconsistent_store_is_refused() {
     let mut member = Member::new();
     member.ok(grant(1, 10));
-    member.ok(Command::Put(put_on("k", "v", 1)));
+    member.ok(Command::put(put_on("k", "v", 1)));
     let refused = |change: Change| {
         let mut engine = Memory::new();
         for chunk in member.machine.image() {

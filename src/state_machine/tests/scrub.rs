@@ -7,9 +7,9 @@ use holdfast_sled_store::Batch;
 #[test]
 fn compacted_records_are_pending_until_they_are_removed() {
     let mut member = Member::new();
-    member.ok(Command::Put(put("k", "v")));
+    member.ok(Command::put(put("k", "v")));
     for _ in 0..2 {
-        (0..10).for_each(|_| _ = member.ok(Command::Put(put("k", "v"))));
+        (0..10).for_each(|_| _ = member.ok(Command::put(put("k", "v"))));
         let used_bytes = member.machine.used_bytes();
         member.ok(Command::Compact { revision: member.machine.history.published() });
         let machine = &mut member.machine;

@@ -4,11 +4,11 @@ use super::*;
 use holdfast_sled_store::Change;
 
 fn put_command(name: &str, value: &str) -> Command {
-    Command::Put(put(name, value))
+    Command::put(put(name, value))
 }
 
 fn delete_command(name: &str) -> Command {
-    Command::DeleteRange(delete(one(name)))
+    Command::delete(delete(one(name)))
 }
 
 fn compact(revision: i64) -> Command {
@@ -54,7 +54,7 @@ fn a_read_only_transaction_needs_no_entry() {
     let is_present = compare("k", CompareResult::Greater, CompareTarget::Version(0));
     let read = txn(vec![is_present], vec![get("k")], vec![]);
     let reply = member.view().read_txn(&read).unwrap();
-    assert_eq!(reply, txn_reply(member.ok(Command::Txn(read))));
+    assert_eq!(reply, txn_reply(member.ok(Command::txn(read))));
     let future = Range { revision: 9, ..Range::all(one("k")) };
     let read =
         txn(vec![], vec![TxnOp::Txn(txn(vec![], vec![TxnOp::Range(future)], vec![]))], vec![]);
@@ -71,7 +71,7 @@ fn a_range_in_a_transaction_treats_a_negative_revision_as_compacted() {
     let in_txn = |revision| {
         let range = TxnOp::Range(Range { revision, ..Range::all(everything()) });
         let nested = TxnOp::Txn(txn(vec![], vec![range], vec![]));
-        Command::Txn(txn(vec![], vec![TxnOp::Put(put("other", "")), nested], vec![]))
+        Command::txn(txn(vec![], vec![TxnOp::Put(put("other", "")), nested], vec![]))
     };
     let compacted = |requested, oldest| Rejection::Compacted { requested, oldest };
     assert_eq!(member.rejected(in_txn(-2)), compacted(-2, NEVER_COMPACTED));
@@ -127,7 +127,7 @@ fn changes_are_returned_in_whole_revisions() {
     let mut member = Member::new();
     let two = vec![TxnOp::Put(put("a", "")), TxnOp::Put(put("b", ""))];
     for _ in 0..3 {
-        member.ok(Command::Txn(txn(vec![], two.clone(), vec![])));
+        member.ok(Command::txn(txn(vec![], two.clone(), vec![])));
     }
     let view = member.view();
     let changes = |from, range, limit| {
@@ -153,7 +153,7 @@ fn the_changes_of_a_large_revision_are_returned_in_parts() {
     let mut member = Member::new();
     member.ok(put_command("before", ""));
     let puts = (0..10_000).map(|n| TxnOp::Put(put(&format!("{n:05}"), "")));
-    member.ok(Command::Txn(txn(vec![], puts.collect(), vec![])));
+    member.ok(Command::txn(txn(vec![], puts.collect(), vec![])));
     member.ok(put_command("behind", ""));
     let view = member.view();
     let (mut next, mut parts, mut keys) = (Revision::first_of(2), vec![], vec![]);
@@ -192,25 +192,22 @@ fn a_put_moves_a_key_between_leases() {
     member.ok(grant(1, 10));
     member.ok(grant(2, 10));
     assert_eq!(member.rejected(grant(2, 5)), Rejection::LeaseExists(LeaseId(2)));
-    member.ok(Command::Put(put_on("k", "", 1)));
-    member.ok(Command::Put(put_on("k", "", 2)));
-    member.ok(Command::Put(put_on("j", "", 2)));
-    member.ok(Command::Put(put_on("i", "", 2)));
+    member.ok(Command::put(put_on("k", "", 1)));
+    member.ok(Command::put(put_on("k", "", 2)));
+    member.ok(Command::put(put_on("j", "", 2)));
+    member.ok(Command::put(put_on("i", "", 2)));
     member.ok(put_command("i", ""));
     let keys = |member: &Member, id| -> Vec<Bytes> {
         member.machine.leases().keys(LeaseId(id)).cloned().collect()
     };
     assert_eq!((keys(&member, 1).len(), keys(&member, 2)), (0, vec![key("j"), key("k")]));
 
-    let outcome = member.apply(Command::LeaseRevoke { id: LeaseId(1) });
+    let outcome = member.apply(Command::revoke(LeaseId(1)));
     assert_eq!((outcome.revision, outcome.events.len()), (6, 0));
-    let outcome = member.apply(Command::LeaseRevoke { id: LeaseId(2) });
+    let outcome = member.apply(Command::revoke(LeaseId(2)));
     assert_eq!(event_text(&outcome.events), "j!7[4] k!7[3]");
     assert_eq!(outcome.effects, [Effect::LeaseEnded { id: LeaseId(2) }]);
-    assert_eq!(
-        member.rejected(Command::LeaseRevoke { id: LeaseId(2) }),
-        Rejection::LeaseNotFound(LeaseId(2))
-    );
+    assert_eq!(member.rejected(Command::revoke(LeaseId(2))), Rejection::LeaseNotFound(LeaseId(2)));
     assert_eq!(member.pairs(), "i=");
 }
 
@@ -226,7 +223,7 @@ fn an_expired_lease_that_was_renewed_before_does_not_end() {
         term: 1,
         leases: vec![ExpiredLease { id: LeaseId(1), renewed_at_index: index }; 2],
     };
-    member.ok(Command::Put(put_on("k", "", 1)));
+    member.ok(Command::put(put_on("k", "", 1)));
     let renew = Command::LeaseRenew { ids: vec![LeaseId(9), LeaseId(1)] };
     let renewed = member.apply_at(9_000, renew);
     assert_eq!(renewed.reply.unwrap(), Reply::LeaseRenewed(vec![None, Some(10)]));
@@ -245,7 +242,7 @@ fn several_leases_end_in_one_revision_with_their_keys_in_order() {
     let mut member = Member::new();
     for (id, name) in [(1, "c"), (2, "b"), (3, "a")] {
         member.ok(grant(id, 1));
-        member.ok(Command::Put(put_on(name, "", id)));
+        member.ok(Command::put(put_on(name, "", id)));
     }
     let leases = [(1, 1), (2, 3), (3, 5)]
         .map(|(id, renewed_at_index)| ExpiredLease { id: LeaseId(id), renewed_at_index });
@@ -261,7 +258,7 @@ fn several_leases_end_in_one_revision_with_their_keys_in_order() {
 
 fn enqueue(name: &str, lease: i64, value: &str, rewrite: bool) -> Command {
     let (name, value) = (key(name), key(value));
-    Command::Enqueue(Enqueue { name, lease: LeaseId(lease), value, rewrite })
+    Command::Join(Join { value, rewrite, ..Join::new(name, LeaseId(lease)) })
 }
 
 fn enqueued(reply: Reply) -> (String, i64, bool, bool) {
@@ -301,15 +298,15 @@ fn a_queue_grants_in_order_and_keeps_places() {
         create_revision,
         lease_alive,
     };
-    let outcome = member.apply(Command::Unlock { key: key("n/4d") });
+    let outcome = member.apply(unlock(key("n/4d")));
     assert_eq!(outcome.reply.unwrap(), Reply::Left(true));
     assert_eq!(outcome.effects, [left("n/4d", 2), head("n/1", 3, true)]);
     // A waiter leaves: the first key stays the same.
-    let leave = |revision| Command::Leave { key: key("n/2"), create_revision: revision };
+    let leave = |revision| resign(key("n/2"), revision);
     assert_eq!(member.ok(leave(3)), Reply::Left(false));
     let outcome = member.apply(leave(4));
     assert_eq!(outcome.effects, [left("n/2", 4)]);
-    let outcome = member.apply(Command::LeaseRevoke { id: LeaseId(1) });
+    let outcome = member.apply(Command::revoke(LeaseId(1)));
     assert_eq!(outcome.effects, [Effect::LeaseEnded { id: LeaseId(1) }, left("n/1", 3)]);
     assert!(member.machine.queue_head(b"n").is_none());
 }
@@ -324,14 +321,14 @@ fn the_next_in_line_is_found_after_the_whole_entry() {
     // A plain key of the same form is in the queue, too, but its lease does not exist.
     member.ok(put_command("n/5", ""));
     let both = vec![TxnOp::DeleteRange(delete(one("n/2"))), TxnOp::DeleteRange(delete(one("n/1")))];
-    let outcome = member.apply(Command::Txn(txn(vec![], both, vec![])));
+    let outcome = member.apply(Command::txn(txn(vec![], both, vec![])));
     let expected = [
         Effect::QueueLeft { key: key("n/2"), create_revision: 3 },
         Effect::QueueLeft { key: key("n/1"), create_revision: 2 },
         Effect::QueueHead { key: key("n/3"), create_revision: 4, lease_alive: true },
     ];
     assert_eq!(outcome.effects, expected);
-    let outcome = member.apply(Command::LeaseRevoke { id: LeaseId(3) });
+    let outcome = member.apply(Command::revoke(LeaseId(3)));
     assert_eq!(
         outcome.effects[2..],
         [Effect::QueueHead { key: key("n/5"), create_revision: 5, lease_alive: false }]
@@ -345,13 +342,13 @@ fn unlock_deletes_only_a_key_that_holds_its_own_lease() {
     member.ok(grant(2, 60));
     member.ok(put_command("plain", ""));
     member.ok(put_command("n/1", ""));
-    member.ok(Command::Put(put_on("n/2", "", 1)));
+    member.ok(Command::put(put_on("n/2", "", 1)));
     for name in ["plain", "n/1", "n/2", "n/3", ""] {
-        let outcome = member.apply(Command::Unlock { key: key(name) });
+        let outcome = member.apply(unlock(key(name)));
         assert_eq!((outcome.reply, outcome.revision), (Ok(Reply::Left(false)), 4), "{name}");
     }
-    member.ok(Command::Put(put_on("n/2", "", 2)));
-    assert_eq!(member.ok(Command::Unlock { key: key("n/2") }), Reply::Left(true));
+    member.ok(Command::put(put_on("n/2", "", 2)));
+    assert_eq!(member.ok(unlock(key("n/2"))), Reply::Left(true));
 }
 
 #[test]
@@ -366,7 +363,7 @@ fn a_queue_key_without_its_lease_holds_no_lock() {
         assert_eq!(refused, Rejection::Detached(LeaseId(1)));
     }
     // With another lease it does not hold the lock either, and blocks the next one.
-    member.ok(Command::Put(put_on("n/1", "", 2)));
+    member.ok(Command::put(put_on("n/1", "", 2)));
     assert_eq!(member.rejected(enqueue("n", 1, "", false)), Rejection::Detached(LeaseId(1)));
     assert_eq!(enqueued(member.ok(enqueue("n", 2, "", false))), ("n/2".into(), 5, true, false));
 }
@@ -396,7 +393,7 @@ fn only_the_leader_proclaims() {
     // Without its lease the key is first but does not lead.
     member.ok(put_command("n/1", "an application's"));
     assert_eq!(member.ok(proclaim("n/1", 2, 0)), Reply::Proclaimed(false));
-    member.ok(Command::Leave { key: key("n/1"), create_revision: 2 });
+    member.ok(resign(key("n/1"), 2));
     assert_eq!(member.ok(proclaim("n/2", 3, 2)), Reply::Proclaimed(true));
 }
 
@@ -409,7 +406,9 @@ fn a_fenced_write_happens_only_while_all_its_locks_are_held() {
     }
     member.ok(enqueue("a=b", 2, "", false));
     let fence = |name: &str, token| Fence { name: key(name), token };
-    let fenced = |fences: &[Fence], write| Command::Fenced(Fenced { fences: fences.into(), write });
+    let fenced = |fences: &[Fence], write| {
+        Command::Write(Write { fences: fences.into(), ..Write::new(write) })
+    };
     let write = || KvWrite::Put(put("x", "1"));
     let stale = |token| Rejection::StaleFence { token };
 
@@ -440,7 +439,7 @@ fn a_renewal_stores_the_lease_and_the_time_and_nothing_else() {
     let mut member = Member::new();
     member.ok(grant(1, 60));
     for name in ["a", "b", "c"] {
-        member.ok(Command::Put(put_on(name, "value", 1)));
+        member.ok(Command::put(put_on(name, "value", 1)));
     }
     let mut batch = Batch::default();
     let entry = CommandEntry {
@@ -545,7 +544,7 @@ fn hash_kv_does_not_change_when_its_revision_is_compacted() {
     member.ok(put_command("a", "1"));
     member.ok(put_command("a", "2"));
     member.ok(put_command("b", "1"));
-    member.ok(Command::DeleteRange(delete(one("b"))));
+    member.ok(Command::delete(delete(one("b"))));
     member.ok(put_command("a", "3"));
     let then =
         [3, 4, 5].map(|revision| member.view().hash_kv(revision, version.number).unwrap().hash);

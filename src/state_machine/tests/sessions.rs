@@ -132,7 +132,7 @@ fn readers_and_recipes_exclude_each_other_and_no_reader_overtakes() {
     member.ok(grant(9, 60));
     member.ok(enter(1, 1, &[("n", READ)]));
     member.ok(enter(1, 2, &[("n", READ)]));
-    member.ok(Command::Put(put_on("n/9", "", 9)));
+    member.ok(Command::put(put_on("n/9", "", 9)));
     member.ok(enter(2, 1, &[("n", READ)]));
     member.ok(enter(3, 1, &[("n", READ)]));
     assert_eq!(holders(&member, "n"), ["n/1.1", "n/1.2"]);
@@ -141,7 +141,7 @@ fn readers_and_recipes_exclude_each_other_and_no_reader_overtakes() {
     member.ok(leave(1, 2));
     member.ok(leave(1, 1));
     assert_eq!(holders(&member, "n"), ["n/9"]);
-    member.ok(Command::LeaseRevoke { id: LeaseId(9) });
+    member.ok(Command::revoke(LeaseId(9)));
     assert_eq!(holders(&member, "n"), ["n/2.1", "n/3.1"]);
 }
 
@@ -157,7 +157,7 @@ fn a_request_for_several_names_is_granted_when_all_hold_and_lost_with_one() {
     member.ok(leave(1, 1));
     let Some(RequestStanding::Granted { places, .. }) = standing(&member, 2, 2) else { panic!() };
     assert_eq!(places.iter().map(HeldPlace::name).collect::<Vec<_>>(), ["a", "b"]);
-    member.ok(Command::DeleteRange(delete(one("a/2.2"))));
+    member.ok(Command::delete(delete(one("a/2.2"))));
     assert_eq!(standing(&member, 2, 2), Some(RequestStanding::Incomplete));
     assert_eq!(holders(&member, "b"), ["b/2.2"], "until the client has stopped its work");
 }
@@ -179,7 +179,7 @@ fn commands_of_an_older_epoch_have_no_effect() {
     ] {
         assert_eq!(member.rejected(late), rejection(SessionRejection::Superseded));
     }
-    member.ok(Command::LeaseRevoke { id: LeaseId(1) });
+    member.ok(Command::revoke(LeaseId(1)));
     member.ok(grant(1, 60));
     assert_eq!(member.rejected(attach(1, 4)), rejection(SessionRejection::Ended));
 }
@@ -188,7 +188,7 @@ fn commands_of_an_older_epoch_have_no_effect() {
 fn bad_commands_are_refused_and_change_nothing() {
     let mut member = with_sessions();
     member.ok(enter(1, 1, &[("n", (2, 3))]));
-    member.ok(Command::Put(put("m/1.2", "data")));
+    member.ok(Command::put(put("m/1.2", "data")));
     let plain = Enter { plain_keys: true, ..request(3, &[("p", WRITE)]) };
     member.ok(command(1, 1, SessionAction::Enter(plain)));
     assert_eq!(holders(&member, "p"), ["p/1"]);
@@ -212,12 +212,12 @@ fn a_session_cannot_enter_beside_a_user_of_rw_mutex() {
     // The place of another lock, which names its lease in decimal.
     let lease = 1_800_000_000_000_000_000;
     member.ok(grant(lease, 60));
-    member.ok(Command::Put(put_on(&format!("n/read/{lease}"), "", lease)));
+    member.ok(Command::put(put_on(&format!("n/read/{lease}"), "", lease)));
     member.ok(enter(1, 1, &[("n", READ)]));
-    member.ok(Command::Put(put_on("n/write/1800000000000000001", "", lease)));
+    member.ok(Command::put(put_on("n/write/1800000000000000001", "", lease)));
     let refused = member.rejected(enter(2, 1, &[("m", READ), ("n", READ)]));
     assert_eq!(refused, rejection(SessionRejection::BesideRwMutex));
-    member.ok(Command::LeaseRevoke { id: LeaseId(lease) });
+    member.ok(Command::revoke(LeaseId(lease)));
     member.ok(enter(2, 1, &[("m", READ), ("n", READ)]));
 }
 
@@ -225,13 +225,13 @@ fn a_session_cannot_enter_beside_a_user_of_rw_mutex() {
 fn a_delete_of_data_is_refused_whole_for_a_place_or_a_record() {
     let mut member = with_sessions();
     member.ok(enter(1, 1, &[("a/lock", READ)]));
-    member.ok(Command::Put(put_on("d/write/1800000000000000001", "", 2)));
+    member.ok(Command::put(put_on("d/write/1800000000000000001", "", 2)));
     for name in ["a/config", "b/config", "b/job.once/monday", "c/config", "c/job.once"] {
-        member.ok(Command::Put(put(name, "")));
+        member.ok(Command::put(put(name, "")));
     }
     let clear = |prefix: &[u8]| {
         let write = KvWrite::DeleteData(delete(KeyRange::prefix(prefix)));
-        Command::Fenced(Fenced { fences: Vec::new(), write })
+        Command::Write(Write::new(write))
     };
     for prefix in [b"a/", b"b/", b"d/"] {
         assert_eq!(member.rejected(clear(prefix)), Rejection::NotOnlyData);
@@ -301,10 +301,10 @@ fn only_an_exclusive_holder_passes_the_plain_fence_or_proclaims() {
     let waiter = member.apply(enter(2, 1, &[("n", READ)])).revision;
     let passes = |member: &mut Member, token| {
         let (fences, write) = (vec![Fence { name: key("n"), token }], KvWrite::Put(put("k", "")));
-        let exclusive = Command::Fenced(Fenced { fences: fences.clone(), write: write.clone() });
-        let write =
-            WriteFrom { client: String::new(), write: Fenced { fences: Vec::new(), write } };
-        [exclusive, Command::FencedShared { shared: fences, write }]
+        let exclusive =
+            Command::Write(Write { fences: fences.clone(), ..Write::new(write.clone()) });
+        let write = Write::new(write);
+        [exclusive, Command::Write(Write { shared_fences: fences, ..write })]
             .map(|it| member.apply(it).reply.is_ok())
     };
     let proclaim = Proclaim {
@@ -331,7 +331,7 @@ fn the_role_of_a_deleted_key_is_remembered_or_reported_as_forgotten() {
         let commands = [
             enter(1, 1, &[("n", WRITE)]),
             relax(1, 1, "n", READ),
-            Command::Put(put_on("n/1.2", "", 1)),
+            Command::put(put_on("n/1.2", "", 1)),
         ];
         let records = commands.map(|command| member.apply(command).events[0].record.clone());
         let roles =
@@ -340,7 +340,7 @@ fn the_role_of_a_deleted_key_is_remembered_or_reported_as_forgotten() {
         assert_eq!(roles(&member), expected);
         member.ok(command(1, 1, SessionAction::Close));
         assert_eq!(roles(&member), expected);
-        member.ok(Command::Put(put("n/1.1", "a later life")));
+        member.ok(Command::put(put("n/1.1", "a later life")));
         member.restart();
         member.install(member.machine.image());
         assert_eq!(roles(&member), if number == SESSIONS_SINCE { [None; 3] } else { expected });

@@ -40,7 +40,7 @@ pub(super) fn id(member: &Running) -> MemberId {
 
 /// Returns when a write through `member` has succeeded.
 pub(super) async fn write(member: &Running) {
-    let put = || member.node().proposer.propose(None, Command::Put(testing::put("k", "v")));
+    let put = || member.node().proposer.propose(None, Command::put(testing::put("k", "v")));
     within("a write", async {
         while put().await.is_err() {
             tokio::task::yield_now().await;

@@ -18,7 +18,7 @@ use holdfast_state_machine::{Command, RestoreRebase};
 const VALUE_BYTES: usize = 1 << 20;
 
 fn put(key: &str, bytes: usize) -> Command {
-    Command::Put(Put {
+    Command::put(Put {
         key: key.to_owned().into(),
         value: Some(vec![b'v'; bytes].into()),
         lease: Some(LeaseId::NONE),

@@ -12,7 +12,7 @@ async fn write(members: &[Running]) -> i64 {
     for member in members {
         let (key, value) = ("k".into(), Some("v".into()));
         let put = Put { key, value, lease: Some(LeaseId::NONE), prev_kv: false };
-        let put = member.node().proposer.propose(None, Command::Put(put));
+        let put = member.node().proposer.propose(None, Command::put(put));
         revision = within("a put", put).await.unwrap().revision;
     }
     revision

@@ -59,7 +59,7 @@ async fn no_renewal_for_a_grant_overtakes_the_loss_of_its_key() {
     let [leader, follower] = [cluster.leader, cluster.follower].map(|n| cluster.members[n].node());
     let key = bytes::Bytes::from("m/7");
     let has_key = || follower.replica.view().get(&key).is_some();
-    for command in [grant(7, 600), Command::Put(put_on("m/7", "", 7))] {
+    for command in [grant(7, 600), Command::put(put_on("m/7", "", 7))] {
         within("a write", leader.proposer.propose(None, command)).await.unwrap();
     }
     eventually(follower, "the key", || has_key().then_some(())).await;
@@ -67,8 +67,7 @@ async fn no_renewal_for_a_grant_overtakes_the_loss_of_its_key() {
     let renew = || within("a renewal", follower.leases.lease_renew_for(LeaseId(7), &key));
     assert_eq!(renew().await.unwrap(), Some(600), "the key is unchanged");
 
-    let delete =
-        Command::DeleteRange(DeleteRange { range: KeyRange::prefix(b"m/"), prev_kv: false });
+    let delete = Command::delete(DeleteRange { range: KeyRange::prefix(b"m/"), prev_kv: false });
     within("the delete", leader.proposer.propose(None, delete)).await.unwrap();
     let catch_up = async {
         // No event shows that the renewal waits.
@@ -91,9 +90,7 @@ async fn no_renewal_of_a_session_overtakes_the_loss_of_its_key() {
     assert!(matches!(hold.next().await, Response::Renewed(_)), "the key is unchanged");
 
     let delete = DeleteRange { range: KeyRange::prefix(b"m/"), prev_kv: false };
-    within("the delete", leader.proposer.propose(None, Command::DeleteRange(delete)))
-        .await
-        .unwrap();
+    within("the delete", leader.proposer.propose(None, Command::delete(delete))).await.unwrap();
     hold.send(Request::Ping(Ping { id: 2 }));
     let next = hold.next().await;
     assert!(matches!(next, Response::Lost(_)), "{next:?}");
@@ -110,7 +107,7 @@ async fn a_renewal_waits_for_only_one_of_the_large_writes_of_all_members() {
     hold(true);
     let writes = nodes.iter().cycle().take(9);
     let writes =
-        writes.map(|node| node.proposer.propose(None, Command::Put(put("k", &"x".repeat(LARGE)))));
+        writes.map(|node| node.proposer.propose(None, Command::put(put("k", &"x".repeat(LARGE)))));
     let renewal = async {
         let has_arrived = || {
             let peers = leader.replica.traffic().all();

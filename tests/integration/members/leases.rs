@@ -79,7 +79,7 @@ async fn the_applied_index_includes_an_entry_when_its_caller_is_woken() {
     let node = members[0].node();
     let woken = Woken::on(node);
     let waker = Waker::from(woken.clone());
-    let grant = Command::LeaseGrant { id: LeaseId(1), ttl_seconds: 60 };
+    let grant = Command::grant(LeaseId(1), 60);
     let mut granting = pin!(node.proposer.propose(None, grant));
     within("the lease", async {
         while granting.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
@@ -126,7 +126,7 @@ async fn long_lists_of_leases_and_of_their_keys_are_complete() {
     let ids: Vec<i64> = (1..=1_100).collect();
     let keys: Vec<String> = ids.iter().map(|id| format!("{id:04}")).collect();
     let grants: Vec<_> = ids.iter().map(|id| grant(*id, 600 * id)).collect();
-    let puts = keys.iter().map(|key| Command::Put(put_on(key, "", 1))).collect();
+    let puts = keys.iter().map(|key| Command::put(put_on(key, "", 1))).collect();
     for commands in [grants, puts] {
         let proposals =
             commands.into_iter().map(|command| members[0].node().proposer.propose(None, command));

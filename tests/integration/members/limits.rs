@@ -34,7 +34,7 @@ fn put(key: String) -> TxnOp {
 async fn write(member: &Running, success: Vec<TxnOp>) -> Result<Reply, Failure> {
     let txn = Txn { compares: vec![], success, failure: vec![] };
     let applied =
-        within("an answer", member.node().proposer.propose(None, Command::Txn(txn))).await;
+        within("an answer", member.node().proposer.propose(None, Command::txn(txn))).await;
     applied.map(|applied| applied.reply)
 }
 

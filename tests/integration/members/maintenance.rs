@@ -17,7 +17,7 @@ async fn answers_have_headers_like_in_etcd_and_all_members_return_the_same_hash(
         prev_kv: false,
     };
     let revision =
-        cluster[0].node().proposer.propose(None, Command::Put(put)).await.unwrap().revision;
+        cluster[0].node().proposer.propose(None, Command::put(put)).await.unwrap().revision;
     let mut hashes = Vec::new();
     for member in &cluster {
         let node = member.node();

@@ -11,7 +11,7 @@ const LEASE: LeaseId = LeaseId(7);
 
 fn put(key: &'static str, lease: LeaseId) -> Command {
     let (key, value) = (Bytes::from_static(key.as_bytes()), Some(Bytes::new()));
-    Command::Put(Put { key, value, lease: Some(lease), prev_kv: false })
+    Command::put(Put { key, value, lease: Some(lease), prev_kv: false })
 }
 
 fn delete(key: &'static str) -> DeleteRange {
@@ -24,13 +24,13 @@ async fn renewals_and_unlocks_do_not_wait_for_other_writes() {
     let members = cluster(1, &[]).await;
     let node = members[0].node();
     let propose = |command| within("an outcome", node.proposer.propose(None, command));
-    propose(Command::LeaseGrant { id: LEASE, ttl_seconds: 600 }).await.unwrap();
+    propose(Command::grant(LEASE, 600)).await.unwrap();
     for command in [put("a", LEASE), put("b", LEASE), put("free", LeaseId::NONE)] {
         propose(command).await.unwrap();
     }
 
     let in_flight = node.write_limit.occupy_write_limit();
-    let waiting = [put("c", LEASE), Command::DeleteRange(delete("free"))];
+    let waiting = [put("c", LEASE), Command::delete(delete("free"))];
     let waiting = waiting.map(|command| {
         let node = node.clone();
         tokio::spawn(async move { node.proposer.propose(None, command).await })
@@ -39,11 +39,11 @@ async fn renewals_and_unlocks_do_not_wait_for_other_writes() {
         tokio::task::yield_now().await;
     }
     assert_eq!(within("a renewal", node.leases.lease_renew(LEASE)).await, Ok(Some(600)));
-    let deleted = propose(Command::DeleteRange(delete("a"))).await.unwrap().reply;
+    let deleted = propose(Command::delete(delete("a"))).await.unwrap().reply;
     assert!(matches!(deleted, Reply::DeleteRange(reply) if reply.deleted == 1));
     let success = vec![TxnOp::DeleteRange(delete("b"))];
-    propose(Command::Txn(Txn { compares: vec![], success, failure: vec![] })).await.unwrap();
-    propose(Command::LeaseRevoke { id: LEASE }).await.unwrap();
+    propose(Command::txn(Txn { compares: vec![], success, failure: vec![] })).await.unwrap();
+    propose(Command::revoke(LEASE)).await.unwrap();
     assert!(waiting.iter().all(|write| !write.is_finished()));
 
     drop(in_flight);

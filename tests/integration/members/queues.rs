@@ -19,7 +19,8 @@ use holdfast_messages::pb::v3electionpb::{
 };
 use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
 use holdfast_messages::pb::v3lockpb::{LockRequest, UnlockRequest};
-use holdfast_state_machine::{Command, Enqueue, Reply};
+use holdfast_state_machine::testing::unlock;
+use holdfast_state_machine::{Command, Join, Reply};
 
 fn number<T>(response: &Response<T>, name: &str) -> i64 {
     response.metadata().get(name).expect(name).to_str().unwrap().parse().unwrap()
@@ -115,14 +116,14 @@ async fn a_call_whose_key_was_replaced_ends() {
         async |command| node.proposer.propose(None, command).await.expect("applied").reply;
     let join = async |lease| {
         let (name, lease, value) = ("m".into(), LeaseId(lease), "".into());
-        let enqueue = Enqueue { name, lease, value, rewrite: false };
-        let Reply::Enqueued(queued) = propose(Command::Enqueue(enqueue)).await else {
+        let enqueue = Join { value, ..Join::new(name, lease) };
+        let Reply::Enqueued(queued) = propose(Command::Join(enqueue)).await else {
             panic!("not queued")
         };
         (queued.key, queued.create_revision)
     };
     for id in [1, 2] {
-        propose(Command::LeaseGrant { id: LeaseId(id), ttl_seconds: 60 }).await;
+        propose(Command::grant(LeaseId(id), 60)).await;
     }
     let (first, _) = join(1).await;
     let (key, create_revision) = join(2).await;
@@ -133,9 +134,9 @@ async fn a_call_whose_key_was_replaced_ends() {
     };
     let mut waits = pin!(leader::wait(node, &place));
     assert!(futures::poll!(&mut waits).is_pending());
-    propose(Command::Unlock { key }).await;
+    propose(unlock(key)).await;
     assert_ne!(join(2).await.1, create_revision);
-    propose(Command::Unlock { key: first }).await;
+    propose(unlock(first)).await;
     assert_eq!(within("its end", waits).await, WaitResult::Gone);
 }
 

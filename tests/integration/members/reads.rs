@@ -28,7 +28,7 @@ async fn an_answer_from_before_an_election_does_not_confirm_a_later_read() {
         let node = node.clone();
         let value = Some(key.into());
         let put = Put { key: key.into(), value, lease: Some(LeaseId::NONE), prev_kv: false };
-        tokio::spawn(async move { node.proposer.propose(None, Command::Put(put)).await.unwrap() })
+        tokio::spawn(async move { node.proposer.propose(None, Command::put(put)).await.unwrap() })
     };
     let first = put("a");
     follower.wait_for("the first entry", |received| received.last_entry > last).await;

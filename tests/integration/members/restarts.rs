@@ -24,7 +24,7 @@ use holdfast_raft::types::{LogEntry, LogId, Payload};
 use holdfast_server::config::Config;
 use holdfast_sled_store::MemoryEngines;
 use holdfast_state_machine::{
-    Alarm, AlarmKind, Command, CommandEntry, Enqueue, Origin, RestoreRebase,
+    Alarm, AlarmKind, Command, CommandEntry, Join, Origin, RestoreRebase,
 };
 
 /// Three founders. Each has its own IP address, so that no other process can take the port of a member that
@@ -201,7 +201,7 @@ impl Started {
 
 fn put(key: &'static str) -> Command {
     let value = Some(key.into());
-    Command::Put(Put { key: key.into(), value, lease: Some(LeaseId::NONE), prev_kv: false })
+    Command::put(Put { key: key.into(), value, lease: Some(LeaseId::NONE), prev_kv: false })
 }
 
 /// Neither the member that is behind nor the one without data has the last write. Together they would be a
@@ -478,10 +478,10 @@ async fn a_new_cluster_can_be_made_from_all_data_of_the_last_member() {
     let members = founders.start_all().await;
     members[0].put("late").await;
     for lease in [LeaseId(7), LeaseId(8)] {
-        members[0].write(Command::LeaseGrant { id: lease, ttl_seconds: 600 }).await;
+        members[0].write(Command::grant(lease, 600)).await;
         let (name, value) = ("lock".into(), "v".into());
-        let enqueue = Enqueue { name, lease, value, rewrite: false };
-        members[0].write(Command::Enqueue(enqueue)).await;
+        let enqueue = Join { value, ..Join::new(name, lease) };
+        members[0].write(Command::Join(enqueue)).await;
     }
     assert!(members[2].has("lock/8").await);
     let refused = offline::save(&last, &file).await.unwrap_err().to_string();

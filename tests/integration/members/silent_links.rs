@@ -82,7 +82,7 @@ impl Dial for ProxyDial {
 
 async fn writes_and_reads(node: &Node) {
     within("a write and a read", async {
-        while node.proposer.propose(None, Command::Put(put("k", "v"))).await.is_err()
+        while node.proposer.propose(None, Command::put(put("k", "v"))).await.is_err()
             || node.reader.read_barrier().await.is_err()
         {
             tokio::task::yield_now().await;

@@ -17,7 +17,7 @@ async fn a_large_write_crosses_a_slow_link() {
         let (members, proxies) = proxied(&["--election-timeout=3000"]).await;
         let leader = leader_of(&members).await;
         proxies[(leader + slow_after_leader) % 3].throttle_requests(BYTES_PER_SECOND as u64);
-        let large = Command::Put(put("large", &"x".repeat(12 * BYTES_PER_SECOND)));
+        let large = Command::put(put("large", &"x".repeat(12 * BYTES_PER_SECOND)));
         let applied = members[(leader + 1) % 3].node().proposer.propose(None, large);
         within("the write", applied).await.unwrap();
     };

@@ -29,8 +29,8 @@ use holdfast_mvcc::{Compare, CompareResult, CompareTarget, DeleteRange, Put, Ran
 use holdfast_node::{Caller, Node};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
-    Command, Fence, Fenced, KvWrite, QueueKey, Rejection, Right, SessionAction, SessionCommand,
-    SessionRejection, WriteFrom,
+    Command, Fence, KvWrite, QueueKey, Rejection, Right, SessionAction, SessionCommand,
+    SessionRejection, Write,
 };
 
 /// How often one call reads the record and tries to write it. Only a copy of the call or an operator can interfere.
@@ -240,7 +240,7 @@ impl Turn<'_> {
                 Put { key, value: Some(UNUSED_VALUE), lease: Some(self.lease), prev_kv: false };
             let undo = stored.start_of(self.token).map(|start| self.undo(&start, &stored));
             let is_deleted = matches!(undo, Some(TxnOp::DeleteRange(_)));
-            let revoke = stored.lease.filter(|_| is_deleted).map(|id| Command::LeaseRevoke { id });
+            let revoke = stored.lease.filter(|_| is_deleted).map(Command::revoke);
             // A waiter has no start, and would not pass a fence.
             let has_start = undo.is_some();
             let success = undo.into_iter().chain([TxnOp::Put(mark)]).collect();
@@ -328,9 +328,9 @@ impl Turn<'_> {
         }
         let emptied = stored.lease.filter(|id| self.is_lease_of_record_alone(*id));
         let commands = [
-            grant.map(|(id, ttl_seconds)| Command::LeaseGrant { id, ttl_seconds }),
+            grant.map(|(id, ttl_seconds)| Command::grant(id, ttl_seconds)),
             Some(self.transaction(stored, condition, vec![put], is_fenced)),
-            emptied.map(|id| Command::LeaseRevoke { id }),
+            emptied.map(Command::revoke),
             (release.zip(node.session_epoch(lease)))
                 .map(|(action, epoch)| Command::Session(SessionCommand { lease, epoch, action })),
         ];
@@ -340,7 +340,7 @@ impl Turn<'_> {
             (granted, &written)
             && node.has_lease(id)
             && self.read().lease != granted
-            && let Err(failure) = self.propose(&[Command::LeaseRevoke { id }]).await
+            && let Err(failure) = self.propose(&[Command::revoke(id)]).await
         {
             tracing::debug!(%failure, "the empty lease of a record stays until it expires");
         }
@@ -384,15 +384,13 @@ impl Turn<'_> {
         };
         let compares = [is_unchanged].into_iter().chain(condition).collect();
         let fence = Fence { name: self.plan.name.clone().into(), token: self.token };
-        let write = KvWrite::Txn(Txn { compares, success, failure: Vec::new() });
+        let write = Write::new(KvWrite::Txn(Txn { compares, success, failure: Vec::new() }));
         let fences = Vec::from_iter(is_fenced.then_some(fence));
         if self.place().is_none_or(|place| place.is_exclusive()) {
-            return Command::Fenced(Fenced { fences, write });
+            return Command::Write(Write { fences, ..write });
         }
         // The work has downgraded its lock.
-        let write =
-            WriteFrom { client: String::new(), write: Fenced { fences: Vec::new(), write } };
-        Command::FencedShared { shared: fences, write }
+        Command::Write(Write { shared_fences: fences, ..write })
     }
 
     /// Returns false if a comparison fails or a lease has ended.

@@ -20,7 +20,7 @@ use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::usage_server::Usage;
 use holdfast_node::{Caller, Holdings, LeaseUse, Node, report};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{EndingCall, Rejection};
+use holdfast_state_machine::{Command, Rejection};
 
 /// The leases of one call fit in one entry of the log.
 pub const MAX_REVOKED_LEASES: usize = 256;
@@ -63,7 +63,7 @@ impl UsageService {
 
     /// Returns whether the lease still existed.
     async fn revoke(&self, caller: &Caller, client: String, id: LeaseId) -> Result<bool, Failure> {
-        let revoke = EndingCall::LeaseRevoke { id }.by(client);
+        let revoke = Command::LeaseRevoke { id, client, is_crash: false };
         match self.node.logins.propose_for(caller.clone(), revoke).await {
             Ok(_) => Ok(true),
             Err(Failure::Rejected(Rejection::LeaseNotFound(_))) => Ok(false),

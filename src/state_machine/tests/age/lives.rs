@@ -66,9 +66,9 @@ fn plain_key(member: &mut Aging, phase: Phase, number: i64) {
     let name = ascending("key", number);
     let value = Some(data(number).bytes().into());
     member.ok(match phase {
-        Phase::Begin => Command::Put(Put { value, ..put(&name, "") }),
-        Phase::Use => Command::Txn(txn(vec![], vec![TxnOp::Put(put(&name, "used"))], vec![])),
-        Phase::End => Command::DeleteRange(delete(one(&name))),
+        Phase::Begin => Command::put(Put { value, ..put(&name, "") }),
+        Phase::Use => Command::txn(txn(vec![], vec![TxnOp::Put(put(&name, "used"))], vec![])),
+        Phase::End => Command::delete(delete(one(&name))),
     });
 }
 
@@ -77,7 +77,7 @@ fn lease(member: &mut Aging, phase: Phase, number: i64) {
     match phase {
         Phase::Begin => {
             member.ok(grant(id.0, TTL_SECONDS));
-            member.ok(Command::Put(put_on(
+            member.ok(Command::put(put_on(
                 &ascending("leased", number),
                 &data(number).text(),
                 id.0,
@@ -85,9 +85,9 @@ fn lease(member: &mut Aging, phase: Phase, number: i64) {
         }
         Phase::Use => member.ok(Command::LeaseRenew { ids: vec![id] }),
         Phase::End => member.ok(match number % 4 {
-            0 => Command::LeaseRevoke { id },
-            2 => endings::call(EndingCall::Crash { id }),
-            1 => endings::call(EndingCall::LeaseRevoke { id }),
+            0 => Command::revoke(id),
+            2 => endings::call(crash(id)),
+            1 => endings::call(Command::revoke(id)),
             _ => Command::LeaseExpire { term: 1, leases: vec![expired(member, id)] },
         }),
     };
@@ -125,33 +125,37 @@ fn lock(member: &mut Aging, phase: Phase, number: i64) {
 }
 
 impl Lock {
-    fn enqueue(&self) -> Enqueue {
+    fn enqueue(&self) -> Join {
         let value = data(self.number).text().into();
-        Enqueue { name: self.name.clone(), lease: self.lease, value, rewrite: true }
+        Join { value, rewrite: true, ..Join::new(self.name.clone(), self.lease) }
     }
 
     fn join(&self) -> Join {
         let (owner, client) = (data(self.number).owner(), self.client.clone());
-        Join { enqueue: self.enqueue(), owner, client, session: false, only_if_free: false }
+        Join { owner: Some(owner), client: Some(client), ..self.enqueue() }
     }
 
-    fn claiming(&self, join: JoinKind) -> Command {
-        Command::JoinWithClaim(JoinWithClaim { claim: self.claim.clone(), join })
+    fn claiming(&self, join: Join) -> Command {
+        Command::Join(Join { claim: Some(self.claim.clone()), ..join })
     }
 
     fn begin(&self, member: &mut Aging) {
-        member.ok(Command::LeaseGrantForLock { id: self.lease, ttl_seconds: TTL_SECONDS });
+        member.ok(Command::LeaseGrant {
+            id: self.lease,
+            ttl_seconds: TTL_SECONDS,
+            is_for_lock: true,
+        });
         let (enqueue, client) = (self.enqueue(), self.client.clone());
         member.ok(match self.number / 10 % 6 {
-            0 => Command::Enqueue(enqueue),
+            0 => Command::Join(enqueue),
             1 => Command::Join(self.join()),
-            2 => self.claiming(JoinKind::Enqueue(enqueue)),
-            3 => self.claiming(JoinKind::Join(self.join())),
-            4 => self.claiming(JoinKind::EnqueueFrom { enqueue, client }),
+            2 => self.claiming(enqueue),
+            3 => self.claiming(self.join()),
+            4 => self.claiming(Join { client: Some(client), ..enqueue }),
             _ => {
                 let place = Put { key: self.key.clone(), ..put_on("", "", self.lease.0) };
-                let write = Fenced { fences: vec![], write: KvWrite::Put(place) };
-                Command::WriteFrom(WriteFrom { client, write })
+                let write = Write::new(KvWrite::Put(place));
+                Command::Write(Write { client, ..write })
             }
         });
     }
@@ -173,39 +177,44 @@ impl Lock {
             KvWrite::Put(put(&data, "")),
             KvWrite::DeleteData(delete(one(&data))),
         ] {
-            member.ok(Command::Fenced(Fenced {
+            member.ok(Command::Write(Write {
                 fences: vec![Fence { name: name.clone(), token }],
-                write,
+                ..Write::new(write)
             }));
         }
         let (by, reason) = (self.client.clone(), "its turn".to_owned());
         member.ok(Command::RequestRelease(RequestRelease { name, token, by, reason }));
         member.ok(Command::AckReleaseRequest { key: self.key.clone(), create_revision });
-        member.ok(self.claiming(JoinKind::Enqueue(self.enqueue())));
+        member.ok(self.claiming(self.enqueue()));
     }
 
     fn end(self, member: &mut Aging) {
         let Lock { number, name, lease, key, claim, client } = self;
         let token = token_of(member, &name);
-        let release = |forced| Release { name: name.clone(), token, forced };
-        let hold = ReleaseHold { name: name.clone(), token, hold: claim.hold.clone() };
+        let release = |forced| Release { forced, ..Release::new(name.clone(), token) };
+        let hold = ReleaseHold {
+            name: name.clone(),
+            token,
+            hold: claim.hold.clone(),
+            client: String::new(),
+        };
         member.ok(match number % 10 {
-            0 => Command::Leave { key, create_revision: token },
-            1 => Command::Unlock { key },
+            0 => resign(key, token),
+            1 => unlock(key),
             2 => Command::Release(release(None)),
             3 => Command::Release(release(Some(Force { by: client, reason: "stuck".to_owned() }))),
-            4 => Command::ReleaseFrom(ReleaseFrom { release: release(None), lease, client }),
+            4 => Command::Release(Release { lease, client: Some(client), ..release(None) }),
             5 => Command::Withdraw { key, create_revision: token, claim },
             6 => Command::ReleaseHold(hold),
-            7 => endings::call(EndingCall::Unlock { key }),
-            8 => endings::call(EndingCall::Leave { key, create_revision: token }),
-            _ => endings::call(EndingCall::ReleaseHold(hold)),
+            7 => endings::call(unlock(key)),
+            8 => endings::call(resign(key, token)),
+            _ => endings::call(Command::ReleaseHold(hold)),
         });
         // This also ends a place that still has another claim.
-        member.ok(Command::LeaseRevoke { id: lease });
+        member.ok(Command::revoke(lease));
         member.ok(Command::Note(Note::Exit { name: name.clone(), token, code: 1 }));
         let lost = GivenUpHold { name, token, cause: GiveUpCause::Watchdog };
-        member.ok(Command::Ending(Ending::GivenUp(vec![lost])));
+        member.ok(Command::ReportLosses(vec![lost]));
     }
 }
 
@@ -218,12 +227,15 @@ fn session(member: &mut Aging, phase: Phase, number: i64) {
         Phase::Begin => vec![sessions::open(lease), sessions::enter(lease, id, &[(&name, WRITE)])],
         Phase::Use => {
             let shared = vec![Fence { name: key(&name), token: token_of(member, name.as_bytes()) }];
-            let write = Fenced { fences: vec![], write: KvWrite::Put(put_on(&name, "", lease)) };
+            let write = Write::new(KvWrite::Put(put_on(&name, "", lease)));
             vec![
-                of_epoch(1, SessionAction::RememberLogin { token_sha256 }),
-                of_epoch(1, SessionAction::RememberLoginAt { token_sha256, auth_revision: 1 }),
+                of_epoch(
+                    1,
+                    SessionAction::RememberLogin { token_sha256, auth_revision: OLDEST_LOGIN },
+                ),
+                of_epoch(1, SessionAction::RememberLogin { token_sha256, auth_revision: 1 }),
                 sessions::relax(lease, id, &name, READ),
-                Command::FencedShared { shared, write: WriteFrom { client: name, write } },
+                Command::Write(Write { shared_fences: shared, client: name, ..write }),
                 of_epoch(1, SessionAction::Detach),
                 sessions::attach(lease, 2),
             ]

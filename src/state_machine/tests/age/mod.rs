@@ -110,7 +110,7 @@ impl Aging {
         backup.convert_for_backup();
         let backup_bytes = size_bytes(backup.flatten());
         // The other costs swing with that history, within the quota.
-        self.ok(Command::Put(put("newest", "")));
+        self.ok(Command::put(put("newest", "")));
         self.compact(self.machine.store().revision());
         drop(self.engine);
 

@@ -1,6 +1,7 @@
 //! What the recorded entries must contain: each variant of commands, answers and effects.
 //!
-//! The lists come from exhaustive matches, so a new variant does not compile until it is added here.
+//! The lists come from exhaustive matches, so a new variant does not compile until it is added here. A command has
+//! a name for each of its stored forms (`codec/stored_command.rs`).
 
 use std::collections::BTreeSet;
 
@@ -39,10 +40,10 @@ const SINCE: &[(u32, &str)] = &[
 
 /// Defines a function that returns the name of a variant, and the list of all names.
 macro_rules! kinds {
-    ($function:ident, $names:ident: $type:ty { $($pattern:pat => $name:literal,)* }) => {
+    ($function:ident, $names:ident: $type:ty { $($pattern:pat $(if $guard:expr)? => $name:literal,)* }) => {
         pub fn $function(of: &$type) -> &'static str {
             match of {
-                $($pattern => $name,)*
+                $($pattern $(if $guard)? => $name,)*
             }
         }
         pub const $names: &[&str] = &[$($name),*];
@@ -50,28 +51,41 @@ macro_rules! kinds {
 }
 
 kinds!(command, COMMANDS: Command {
-    Command::Put(_) => "command Put",
-    Command::DeleteRange(_) => "command DeleteRange",
-    Command::Txn(_) => "command Txn",
+    Command::Write(write) if !write.shared_fences.is_empty() => "command FencedShared",
+    Command::Write(write) if !write.client.is_empty() => "command WriteFrom",
+    Command::Write(Write { op: KvWrite::Put(_), fences, .. }) if fences.is_empty() => "command Put",
+    Command::Write(Write { op: KvWrite::DeleteRange(_), fences, .. }) if fences.is_empty() => "command DeleteRange",
+    Command::Write(Write { op: KvWrite::Txn(_), fences, .. }) if fences.is_empty() => "command Txn",
+    Command::Write(Write { op: KvWrite::Put(_), .. }) => "command Fenced Put",
+    Command::Write(Write { op: KvWrite::DeleteRange(_), .. }) => "command Fenced DeleteRange",
+    Command::Write(Write { op: KvWrite::Txn(_), .. }) => "command Fenced Txn",
+    Command::Write(Write { op: KvWrite::DeleteData(_), .. }) => "command Fenced DeleteData",
+    Command::LeaseGrant { is_for_lock: false, .. } => "command LeaseGrant",
+    Command::LeaseGrant { is_for_lock: true, .. } => "command LeaseGrantForLock",
+    Command::LeaseRevoke { is_crash: true, .. } => "command Ending Crash",
+    Command::LeaseRevoke { client, .. } if client.is_empty() => "command LeaseRevoke",
+    Command::LeaseRevoke { .. } => "command Ending LeaseRevoke",
+    Command::Join(Join { claim: None, owner: None, .. }) => "command Enqueue",
+    Command::Join(Join { claim: None, .. }) => "command Join",
+    Command::Join(Join { owner: Some(_), .. }) => "command JoinWithClaim Join",
+    Command::Join(Join { client: Some(_), .. }) => "command JoinWithClaim EnqueueFrom",
+    Command::Join(_) => "command JoinWithClaim Enqueue",
+    Command::Unlock { client, .. } if client.is_empty() => "command Unlock",
+    Command::Unlock { .. } => "command Ending Unlock",
+    Command::Leave { client, .. } if client.is_empty() => "command Leave",
+    Command::Leave { .. } => "command Ending Leave",
+    Command::Release(Release { client: Some(_), .. }) => "command ReleaseFrom",
+    Command::Release(Release { forced: None, .. }) => "command Release",
+    Command::Release(Release { forced: Some(_), .. }) => "command Release by force",
+    Command::ReleaseHold(release) if release.client.is_empty() => "command ReleaseHold",
+    Command::ReleaseHold(_) => "command Ending ReleaseHold",
+    Command::ReportLosses(_) => "command Ending GivenUp",
     Command::Compact { .. } => "command Compact",
-    Command::LeaseGrant { .. } => "command LeaseGrant",
-    Command::LeaseGrantForLock { .. } => "command LeaseGrantForLock",
-    Command::LeaseRevoke { .. } => "command LeaseRevoke",
     Command::LeaseRenew { .. } => "command LeaseRenew",
     Command::LeaseExpire { .. } => "command LeaseExpire",
     Command::Tick => "command Tick",
-    Command::Enqueue(_) => "command Enqueue",
-    Command::Leave { .. } => "command Leave",
-    Command::Unlock { .. } => "command Unlock",
     Command::PublishMember { .. } => "command PublishMember",
     Command::Proclaim(_) => "command Proclaim",
-    Command::Fenced(Fenced { write: KvWrite::Put(_), .. }) => "command Fenced Put",
-    Command::Fenced(Fenced { write: KvWrite::DeleteRange(_), .. }) => "command Fenced DeleteRange",
-    Command::Fenced(Fenced { write: KvWrite::Txn(_), .. }) => "command Fenced Txn",
-    Command::Fenced(Fenced { write: KvWrite::DeleteData(_), .. }) => "command Fenced DeleteData",
-    Command::Join(_) => "command Join",
-    Command::Release(Release { forced: None, .. }) => "command Release",
-    Command::Release(Release { forced: Some(_), .. }) => "command Release by force",
     Command::RequestRelease(_) => "command RequestRelease",
     Command::AckReleaseRequest { .. } => "command AckReleaseRequest",
     Command::Alarm(AlarmAction::Raise(Alarm { kind: AlarmKind::Diverged, .. })) =>
@@ -91,14 +105,8 @@ kinds!(command, COMMANDS: Command {
     Command::Auth(AuthChange::RoleDelete { .. }) => "command Auth RoleDelete",
     Command::Auth(AuthChange::RoleGrantPermission { .. }) => "command Auth RoleGrantPermission",
     Command::Auth(AuthChange::RoleRevokePermission { .. }) => "command Auth RoleRevokePermission",
-    Command::JoinWithClaim(JoinWithClaim { join: JoinKind::Enqueue(_), .. }) => "command JoinWithClaim Enqueue",
-    Command::JoinWithClaim(JoinWithClaim { join: JoinKind::Join(_), .. }) => "command JoinWithClaim Join",
-    Command::JoinWithClaim(JoinWithClaim { join: JoinKind::EnqueueFrom { .. }, .. }) => "command JoinWithClaim EnqueueFrom",
     Command::Withdraw { .. } => "command Withdraw",
-    Command::ReleaseHold(_) => "command ReleaseHold",
     Command::RaiseVersion(_) => "command RaiseVersion",
-    Command::WriteFrom(_) => "command WriteFrom",
-    Command::ReleaseFrom(_) => "command ReleaseFrom",
     Command::Session(SessionCommand { action: SessionAction::Open { .. }, .. }) => "command Session Open",
     Command::Session(SessionCommand { action: SessionAction::Attach { .. }, .. }) => "command Session Attach",
     Command::Session(SessionCommand { action: SessionAction::Enter(_), .. }) => "command Session Enter",
@@ -106,23 +114,16 @@ kinds!(command, COMMANDS: Command {
     Command::Session(SessionCommand { action: SessionAction::Relax(_), .. }) => "command Session Relax",
     Command::Session(SessionCommand { action: SessionAction::Detach, .. }) => "command Session Detach",
     Command::Session(SessionCommand { action: SessionAction::Close, .. }) => "command Session Close",
-    Command::Session(SessionCommand { action: SessionAction::RememberLogin { .. }, .. }) => "command Session RememberLogin",
-    Command::Session(SessionCommand { action: SessionAction::RememberLoginAt { .. }, .. }) => "command Session RememberLoginAt",
+    Command::Session(SessionCommand { action: SessionAction::RememberLogin { auth_revision: OLDEST_LOGIN, .. }, .. }) => "command Session RememberLogin",
+    Command::Session(SessionCommand { action: SessionAction::RememberLogin { .. }, .. }) => "command Session RememberLoginAt",
     Command::Auth(AuthChange::UserRotatePassword { .. }) => "command Auth UserRotatePassword",
     Command::Auth(AuthChange::UserEndOldPassword { .. }) => "command Auth UserEndOldPassword",
     Command::Auth(AuthChange::AuthenticateWithOldPassword { .. }) => "command Auth AuthenticateWithOldPassword",
     Command::Auth(AuthChange::UserAllowBackups { .. }) => "command Auth UserAllowBackups",
-    Command::FencedShared { .. } => "command FencedShared",
     Command::ExpireRequests(_) => "command ExpireRequests",
     Command::Note(Note::Clock { .. }) => "command Note Clock",
     Command::Note(Note::Backup { .. }) => "command Note Backup",
     Command::Note(Note::Exit { .. }) => "command Note Exit",
-    Command::Ending(Ending::Call { call: EndingCall::LeaseRevoke { .. }, .. }) => "command Ending LeaseRevoke",
-    Command::Ending(Ending::Call { call: EndingCall::Unlock { .. }, .. }) => "command Ending Unlock",
-    Command::Ending(Ending::Call { call: EndingCall::Leave { .. }, .. }) => "command Ending Leave",
-    Command::Ending(Ending::Call { call: EndingCall::ReleaseHold(_), .. }) => "command Ending ReleaseHold",
-    Command::Ending(Ending::Call { call: EndingCall::Crash { .. }, .. }) => "command Ending Crash",
-    Command::Ending(Ending::GivenUp(_)) => "command Ending GivenUp",
     Command::DropTombstones => "command DropTombstones",
 });
 
@@ -253,11 +254,8 @@ pub fn all(version: u32) -> impl Iterator<Item = &'static str> {
 pub fn collect(entry: &CommandEntry, outcome: &Outcome, seen: &mut BTreeSet<&'static str>) {
     seen.insert(command(&entry.command));
     seen.insert(principal(&entry.principal));
-    match &entry.command {
-        Command::Txn(txn) | Command::Fenced(Fenced { write: KvWrite::Txn(txn), .. }) => {
-            collect_txn(txn, seen);
-        }
-        _ => {}
+    if let Command::Write(Write { op: KvWrite::Txn(txn), .. }) = &entry.command {
+        collect_txn(txn, seen);
     }
     match &outcome.reply {
         Ok(given) => {

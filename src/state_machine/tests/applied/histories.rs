@@ -289,43 +289,42 @@ fn prepare(recorder: &mut Recorder) {
     recorder.ok(grant_role("temporary", "temporary"));
     recorder.ok(permit("temporary", one("k"), PermissionKind::Read));
 
-    recorder.ok(Command::DeleteRange(delete(everything())));
+    recorder.ok(Command::delete(delete(everything())));
     let leases: Vec<LeaseId> = recorder.machine().leases().iter().map(|(id, _)| id).collect();
     for id in leases {
-        recorder.ok(Command::LeaseRevoke { id });
+        recorder.ok(Command::revoke(id));
     }
     for (id, ttl_seconds) in [(1, 60), (2, 60), (3, 60), (4, 1), (5, 2)] {
         recorder.ok(grant(id, ttl_seconds));
     }
-    recorder.ok(Command::Put(put("k", "v")));
-    recorder.ok(Command::Put(put_on("m", "v", 3)));
-    recorder.ok(Command::Put(put_on("over", "v", 4)));
-    recorder.ok(claimed("a", 1, JoinKind::Join(join("n", 1))));
-    recorder.ok(claimed("b", 2, JoinKind::Join(join("n", 1))));
+    recorder.ok(Command::put(put("k", "v")));
+    recorder.ok(Command::put(put_on("m", "v", 3)));
+    recorder.ok(Command::put(put_on("over", "v", 4)));
+    recorder.ok(claimed("a", 1, join("n", 1)));
+    recorder.ok(claimed("b", 2, join("n", 1)));
     let client = "127.0.0.1:8".to_owned();
-    recorder.ok(claimed("", 3, JoinKind::EnqueueFrom { enqueue: enqueue("n", 2), client }));
-    recorder.ok(Command::Enqueue(enqueue("e", 1)));
+    recorder.ok(claimed("", 3, Join { client: Some(client), ..enqueue("n", 2) }));
+    recorder.ok(Command::Join(enqueue("e", 1)));
     later_commands::prepare(recorder);
     // Lease 4 has expired, and lease 5 expires soon.
     recorder.wait_ms(1_999);
 }
 
-pub fn enqueue(name: &str, lease: i64) -> Enqueue {
-    Enqueue { name: key(name), lease: LeaseId(lease), value: key("v"), rewrite: false }
+pub fn enqueue(name: &str, lease: i64) -> Join {
+    Join { value: key("v"), ..Join::new(key(name), LeaseId(lease)) }
 }
 
 pub fn join(name: &str, lease: i64) -> Join {
     Join {
-        enqueue: enqueue(name, lease),
-        owner: "alice".to_owned(),
-        client: "127.0.0.1:7".to_owned(),
-        session: true,
-        only_if_free: false,
+        owner: Some("alice".to_owned()),
+        client: Some("127.0.0.1:7".to_owned()),
+        owns_lease: true,
+        ..enqueue(name, lease)
     }
 }
 
-pub fn claimed(hold: &str, call: u64, join: JoinKind) -> Command {
-    Command::JoinWithClaim(JoinWithClaim { claim: Claim::new(hold.to_owned(), call), join })
+pub fn claimed(hold: &str, call: u64, join: Join) -> Command {
+    Command::Join(Join { claim: Some(Claim::new(hold.to_owned(), call)), ..join })
 }
 
 /// Each command, with one variant for each rule that applies to it.
@@ -338,19 +337,19 @@ fn commands(machine: &Machine) -> Vec<Command> {
         let lease = machine.leases().get(LeaseId(id));
         ExpiredLease { id: LeaseId(id), renewed_at_index: lease.unwrap().renewed_at_index }
     };
-    let mut all = writes().into_iter().map(without_fences).collect::<Vec<_>>();
+    let mut all = writes().into_iter().map(Write::new).map(Command::Write).collect::<Vec<_>>();
     for (name, token) in [("n", holder), ("n", waiter), ("none", 1)] {
         let fences = vec![Fence { name: key(name), token }];
         all.extend(writes().into_iter().map(|write| {
             let fences = fences.clone();
-            Command::Fenced(Fenced { fences, write })
+            Command::Write(Write { fences, ..Write::new(write) })
         }));
     }
     for revision in [0, 1, revision - 1, revision, revision + 1] {
         all.push(Command::Compact { revision });
     }
     all.extend([grant(6, 60), grant(1, 60), grant(0, 60), grant(-7, 0)]);
-    all.extend([1, 3, 9].map(|id| Command::LeaseRevoke { id: LeaseId(id) }));
+    all.extend([1, 3, 9].map(|id| Command::revoke(LeaseId(id))));
     all.push(Command::LeaseRenew { ids: [1, 4, 9].map(LeaseId).into() });
     let outdated = ExpiredLease { renewed_at_index: 1, ..renewed_at_index(4) };
     for leases in [vec![renewed_at_index(4), renewed_at_index(5)], vec![outdated]] {
@@ -359,24 +358,24 @@ fn commands(machine: &Machine) -> Vec<Command> {
     all.push(Command::Tick);
     for (name, lease) in [("n", 1), ("n", 3), ("other", 1), ("n", 9)] {
         let client = "127.0.0.1:9".to_owned();
-        let rewrite = Enqueue { rewrite: true, value: key("new"), ..enqueue(name, lease) };
+        let rewrite = Join { rewrite: true, value: key("new"), ..enqueue(name, lease) };
         let if_free = Join { only_if_free: true, ..join(name, lease) };
         all.extend([
-            Command::Enqueue(enqueue(name, lease)),
-            Command::Enqueue(rewrite),
+            Command::Join(enqueue(name, lease)),
+            Command::Join(rewrite),
             Command::Join(join(name, lease)),
             Command::Join(if_free),
-            claimed("", 9, JoinKind::Enqueue(enqueue(name, lease))),
-            claimed("a", 9, JoinKind::Join(join(name, lease))),
-            claimed("", 9, JoinKind::EnqueueFrom { enqueue: enqueue(name, lease), client }),
+            claimed("", 9, enqueue(name, lease)),
+            claimed("a", 9, join(name, lease)),
+            claimed("", 9, Join { client: Some(client), ..enqueue(name, lease) }),
         ]);
     }
     for (name, create_revision) in [("n/1", holder), ("n/2", waiter), ("n/1", 1), ("k", 1)] {
         let (key, claim) = (key(name), Claim::new("a".to_owned(), 1));
         let creator = Claim::new(String::new(), 3).on_key(true);
         all.extend([
-            Command::Leave { key: key.clone(), create_revision },
-            Command::Unlock { key: key.clone() },
+            resign(key.clone(), create_revision),
+            unlock(key.clone()),
             Command::AckReleaseRequest { key: key.clone(), create_revision },
             Command::Withdraw { key: key.clone(), create_revision, claim },
             Command::Withdraw { key, create_revision, claim: creator },
@@ -397,9 +396,14 @@ fn commands(machine: &Machine) -> Vec<Command> {
         let (name, by, reason) = (key("n"), "bob".to_owned(), "maintenance".to_owned());
         let forced = Some(force.clone());
         all.extend([
-            Command::Release(Release { name: name.clone(), token, forced: None }),
-            Command::Release(Release { name: name.clone(), token, forced }),
-            Command::ReleaseHold(ReleaseHold { name: name.clone(), token, hold: "a".to_owned() }),
+            Command::Release(Release::new(name.clone(), token)),
+            Command::Release(Release { forced, ..Release::new(name.clone(), token) }),
+            Command::ReleaseHold(ReleaseHold {
+                name: name.clone(),
+                token,
+                hold: "a".to_owned(),
+                client: String::new(),
+            }),
             Command::RequestRelease(RequestRelease { name, token, by, reason }),
         ]);
     }
@@ -412,15 +416,6 @@ fn commands(machine: &Machine) -> Vec<Command> {
     all.extend(auth_changes(machine.auth().revision()).into_iter().map(auth));
     all.extend(later_commands::all(machine, [holder, waiter]));
     all
-}
-
-fn without_fences(write: KvWrite) -> Command {
-    match write {
-        KvWrite::Put(put) => Command::Put(put),
-        KvWrite::DeleteRange(delete) => Command::DeleteRange(delete),
-        KvWrite::Txn(txn) => Command::Txn(txn),
-        KvWrite::DeleteData(_) => Command::Fenced(Fenced { fences: Vec::new(), write }),
-    }
 }
 
 pub fn writes() -> Vec<KvWrite> {

@@ -35,7 +35,7 @@ pub fn prepare(recorder: &mut Recorder) {
     recorder.ok(enter(UNOWNED, 1, &[(SHARED, WRITE)]));
     if recorder.machine().version().number >= 6 {
         let key = format!("{RW_MUTEX}/write/1800000000000000000");
-        recorder.ok(Command::Put(put_on(&key, "", UNOWNED)));
+        recorder.ok(Command::put(put_on(&key, "", UNOWNED)));
     }
     if recorder.machine().version().number >= ACCOUNTS_SINCE {
         for name in ACCOUNTS {
@@ -82,10 +82,10 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
         alarms::raise(1, AlarmKind::Diverged),
         alarms::clear(1, AlarmKind::Diverged),
     ];
-    all.extend(writes().into_iter().map(|write| Command::WriteFrom(from(Vec::new(), write))));
+    all.extend(writes().into_iter().map(|write| Command::Write(from(Vec::new(), write))));
     for token in tokens {
         let (fences, place) = (vec![Fence { name: key("n"), token }], put_on("n/3", "", 3));
-        all.push(Command::WriteFrom(from(fences, KvWrite::Put(place))));
+        all.push(Command::Write(from(fences, KvWrite::Put(place))));
         let force = Force { by: "an operator".to_owned(), reason: "stuck".to_owned() };
         for (lease, client, forced) in [
             (1, "10.0.0.9:1", None),
@@ -94,9 +94,9 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
             (0, "10.0.0.9:1", None),
             (0, "10.0.0.9:1", Some(force)),
         ] {
-            let release = Release { name: key("n"), token, forced };
+            let release = Release { forced, ..Release::new(key("n"), token) };
             let (lease, client) = (LeaseId(lease), client.to_owned());
-            all.push(Command::ReleaseFrom(ReleaseFrom { release, lease, client }));
+            all.push(Command::Release(Release { lease, client: Some(client), ..release }));
         }
     }
     if machine.version().number >= SESSIONS_SINCE {
@@ -115,30 +115,33 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
         );
     }
     if machine.version().number >= LASTING_SESSIONS_SINCE {
-        let login = || SessionAction::RememberLogin { token_sha256: [7; 32] };
+        let login =
+            || SessionAction::RememberLogin { token_sha256: [7; 32], auth_revision: OLDEST_LOGIN };
         all.extend([OWNED, UNOWNED].map(|lease| sessions::command(lease, 1, login())));
     }
     if machine.version().number >= ACCOUNTS_SINCE {
-        let login = SessionAction::RememberLoginAt { token_sha256: [7; 32], auth_revision: 5 };
+        let login = SessionAction::RememberLogin { token_sha256: [7; 32], auth_revision: 5 };
         all.push(sessions::command(OWNED, 1, login));
         all.extend(ACCOUNTS.into_iter().flat_map(|name| of_account(machine, name)));
     }
     if machine.version().number >= OWNERS_SINCE {
-        all.extend(
-            [1, 0x15].map(|id| Command::LeaseGrantForLock { id: LeaseId(id), ttl_seconds: 9 }),
-        );
+        all.extend([1, 0x15].map(|id| Command::LeaseGrant {
+            id: LeaseId(id),
+            ttl_seconds: 9,
+            is_for_lock: true,
+        }));
     }
     if machine.version().number >= ENDINGS_SINCE {
         all.extend(endings(machine, "n", 1, tokens[0]));
-        all.push(endings::call(EndingCall::LeaseRevoke { id: LeaseId(OWNED) }));
+        all.push(endings::call(Command::revoke(LeaseId(OWNED))));
     }
     if machine.version().number >= 6 {
         for range in [one("k"), queue_range(b"n")] {
             let write = KvWrite::DeleteData(delete(range));
-            all.push(Command::Fenced(Fenced { fences: Vec::new(), write }));
+            all.push(Command::Write(Write::new(write)));
         }
         all.push(enter(OWNED, 9, &[(RW_MUTEX, WRITE)]));
-        all.extend([1, OWNED].map(|id| endings::call(EndingCall::Crash { id: LeaseId(id) })));
+        all.extend([1, OWNED].map(|id| endings::call(crash(LeaseId(id)))));
     }
     all
 }
@@ -148,12 +151,17 @@ fn endings(machine: &Machine, name: &str, lease: i64, token: i64) -> Vec<Command
     let (name, id) = (key(name), LeaseId(lease));
     let past = machine.past_places(&name).into_iter().zip(GiveUpCause::ALL);
     let holds = past.map(|(it, cause)| GivenUpHold { name: name.clone(), token: it.token, cause });
-    let report = Command::Ending(Ending::GivenUp(holds.collect()));
+    let report = Command::ReportLosses(holds.collect());
     let calls = [
-        EndingCall::LeaseRevoke { id },
-        EndingCall::Unlock { key: queue_key(&name, id) },
-        EndingCall::Leave { key: queue_key(&name, id), create_revision: token },
-        EndingCall::ReleaseHold(ReleaseHold { name, token, hold: "a".to_owned() }),
+        Command::revoke(id),
+        unlock(queue_key(&name, id)),
+        resign(queue_key(&name, id), token),
+        Command::ReleaseHold(ReleaseHold {
+            name,
+            token,
+            hold: "a".to_owned(),
+            client: String::new(),
+        }),
     ];
     calls.into_iter().map(endings::call).chain([report]).collect()
 }
@@ -177,15 +185,15 @@ fn of_session(machine: &Machine, lease: i64) -> Vec<Command> {
         relax(lease, 1, SHARED, (1, 3)),
         of(SessionAction::Detach),
         of(SessionAction::Close),
-        Command::LeaseRevoke { id: LeaseId(lease) },
-        Command::WriteFrom(from(fences.clone(), write())),
-        Command::FencedShared { shared: fences, write: from(Vec::new(), write()) },
+        Command::revoke(LeaseId(lease)),
+        Command::Write(from(fences.clone(), write())),
+        Command::Write(Write { shared_fences: fences, ..from(Vec::new(), write()) }),
         Command::RequestRelease(RequestRelease { name, token, by, reason }),
     ]
 }
 
-fn from(fences: Vec<Fence>, write: KvWrite) -> WriteFrom {
-    WriteFrom { client: "127.0.0.1:9".to_owned(), write: Fenced { fences, write } }
+fn from(fences: Vec<Fence>, write: KvWrite) -> Write {
+    Write { client: "127.0.0.1:9".to_owned(), fences, ..Write::new(write) }
 }
 
 fn expired(machine: &Machine, id: i64) -> ExpiredLease {
@@ -211,20 +219,20 @@ pub fn vary(command: Command, random: &mut Random, machine: &Machine, id: u64) -
         1 | 2 => {
             let place = format!("{name}/{}", random.pick(&["1a", "26", "1a.1"]));
             let place = put_on(&place, "", random.pick(&[26, 26, 0]));
-            let from = Command::WriteFrom(from(Vec::new(), KvWrite::Put(place.clone())));
-            random.pick(&[from, Command::Put(place)])
+            let from = Command::Write(from(Vec::new(), KvWrite::Put(place.clone())));
+            random.pick(&[from, Command::put(place)])
         }
         3 => {
             let forced = random.one_in(3).then_some(Force { by, reason });
             let client = random.pick(&["127.0.0.1:7", "10.0.0.1:5", ""]).to_owned();
-            let release = Release { name: key(name), token, forced };
-            Command::ReleaseFrom(ReleaseFrom { release, lease: LeaseId(lease - 1), client })
+            let release = Release { forced, ..Release::new(key(name), token) };
+            Command::Release(Release { lease: LeaseId(lease - 1), client: Some(client), ..release })
         }
         4 => Command::RequestRelease(RequestRelease { name: key(name), token, by, reason }),
-        5 => Command::FencedShared {
-            shared: vec![Fence { name: key(name), token }],
-            write: from(Vec::new(), KvWrite::Put(random_put(random))),
-        },
+        5 => Command::Write(Write {
+            shared_fences: vec![Fence { name: key(name), token }],
+            ..from(Vec::new(), KvWrite::Put(random_put(random)))
+        }),
         6 => {
             let requests = machine.requests(LeaseId(lease)).take(2);
             Command::ExpireRequests(requests.map(|it| (expired(machine, lease), it.id)).collect())

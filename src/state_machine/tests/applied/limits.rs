@@ -60,7 +60,7 @@ fn shares(recorder: &mut Recorder) {
     }
     recorder.by = Some(Principal::Server);
     for id in [2, 1].map(LeaseId) {
-        recorder.ok(Command::LeaseRevoke { id });
+        recorder.ok(Command::revoke(id));
     }
     recorder.ok(Command::Compact { revision: 50 });
     recorder.ok(alarms::clear(1, AlarmKind::NoSpace));
@@ -87,7 +87,7 @@ fn claims(recorder: &mut Recorder) {
     let call = |number| Claim::new(String::new(), number);
     for max in [16, 17] {
         for number in 1..=max {
-            recorder.ok(claimed("", number, JoinKind::Enqueue(enqueue("n", 1))));
+            recorder.ok(claimed("", number, enqueue("n", 1)));
         }
         let create_revision = token(recorder);
         for number in 1..=max {
@@ -100,25 +100,25 @@ fn claims(recorder: &mut Recorder) {
 fn holds(recorder: &mut Recorder) {
     recorder.ok(grant(1, 60));
     for number in 0..16 {
-        recorder.ok(claimed(&number.to_string(), 1, JoinKind::Join(join("n", 1))));
+        recorder.ok(claimed(&number.to_string(), 1, join("n", 1)));
     }
-    recorder.rejected(claimed("16", 1, JoinKind::Join(join("n", 1))));
-    recorder.ok(claimed("7", 2, JoinKind::Join(join("n", 1))));
-    recorder.ok(claimed("", 2, JoinKind::Join(join("n", 1))));
+    recorder.rejected(claimed("16", 1, join("n", 1)));
+    recorder.ok(claimed("7", 2, join("n", 1)));
+    recorder.ok(claimed("", 2, join("n", 1)));
     let token = token(recorder);
     for number in 0..16 {
         let (name, hold) = (key("n"), number.to_string());
-        recorder.ok(Command::ReleaseHold(ReleaseHold { name, token, hold }));
+        recorder.ok(Command::ReleaseHold(ReleaseHold { name, token, hold, client: String::new() }));
     }
 }
 
 fn forced_releases(recorder: &mut Recorder) {
     recorder.ok(grant(1, 60));
     for _ in 0..1_002 {
-        recorder.ok(Command::Put(put_on("n/1", "", 1)));
+        recorder.ok(Command::put(put_on("n/1", "", 1)));
         let forced = Some(Force { by: "an operator".to_owned(), reason: String::new() });
         let token = token(recorder);
-        recorder.ok(Command::Release(Release { name: key("n"), token, forced }));
+        recorder.ok(Command::Release(Release { forced, ..Release::new(key("n"), token) }));
     }
 }
 
@@ -175,11 +175,11 @@ fn authentication(recorder: &mut Recorder) {
     recorder.rejected(auth(AuthChange::UserDelete { name: root() }));
     recorder.rejected(auth(AuthChange::UserRevokeRole { user: root(), role: root() }));
     recorder.rejected(auth(AuthChange::RoleDelete { name: root() }));
-    recorder.ok(Command::Put(put("k", "v")));
+    recorder.ok(Command::put(put("k", "v")));
     recorder.ok(add_role("r"));
-    recorder.rejected(Command::Put(put("k", "v")));
+    recorder.rejected(Command::put(put("k", "v")));
     recorder.ok(auth(AuthChange::Disable));
-    recorder.ok(Command::Put(put("k", "v")));
+    recorder.ok(Command::put(put("k", "v")));
 }
 
 fn leases(recorder: &mut Recorder) {
@@ -191,7 +191,7 @@ fn leases(recorder: &mut Recorder) {
     };
     for (id, ttl_seconds) in [(1, 5), (2, 5), (3, 0), (4, -1), (5, i64::MAX), (i64::MIN, 5)] {
         recorder.ok(grant(id, ttl_seconds));
-        recorder.ok(Command::Put(put_on(&format!("n/{id}"), "", id)));
+        recorder.ok(Command::put(put_on(&format!("n/{id}"), "", id)));
     }
     for wait_ms in [4_999, 1, 1_000] {
         recorder.wait_ms(wait_ms);
@@ -204,17 +204,17 @@ fn leases(recorder: &mut Recorder) {
 
 fn values_and_transactions(recorder: &mut Recorder) {
     for bytes in [0, 7, 8, 511, 512, 513, 70_000] {
-        recorder.ok(Command::Put(put("k", &"v".repeat(bytes))));
-        recorder.ok(Command::Put(put("k", &"w".repeat(bytes))));
+        recorder.ok(Command::put(put("k", &"v".repeat(bytes))));
+        recorder.ok(Command::put(put("k", &"w".repeat(bytes))));
     }
     let mut nested = txn(vec![], vec![TxnOp::Put(put("k", "deep"))], vec![]);
     for _ in 1..MAX_TXN_DEPTH {
         nested = txn(vec![], vec![TxnOp::Txn(nested)], vec![]);
     }
-    recorder.ok(Command::Txn(nested));
+    recorder.ok(Command::txn(nested));
     let read = |revision| {
         let range = Range { revision, ..Range::all(one("k")) };
-        Command::Txn(txn(vec![], vec![TxnOp::Range(range), TxnOp::Put(put("j", ""))], vec![]))
+        Command::txn(txn(vec![], vec![TxnOp::Range(range), TxnOp::Put(put("j", ""))], vec![]))
     };
     let compacted = recorder.machine().store().revision() - 2;
     recorder.ok(Command::Compact { revision: compacted });
@@ -232,11 +232,11 @@ fn one_token(recorder: &mut Recorder) {
         recorder.ok(grant(lease, 60));
         TxnOp::Put(put_on(place, "", lease))
     });
-    recorder.ok(Command::Txn(txn(vec![], places.into(), vec![])));
+    recorder.ok(Command::txn(txn(vec![], places.into(), vec![])));
     let fences = vec![Fence { name: key("n"), token: token(recorder) }];
-    let write = Command::Fenced(Fenced { fences, write: KvWrite::Put(put("k", "v")) });
+    let write = Command::Write(Write { fences, ..Write::new(KvWrite::Put(put("k", "v"))) });
     recorder.ok(write.clone());
-    recorder.ok(Command::Unlock { key: key("n/1") });
+    recorder.ok(unlock(key("n/1")));
     recorder.rejected(write);
 }
 
@@ -246,14 +246,14 @@ fn compact_all(recorder: &mut Recorder) {
 
 fn skipped_revisions(recorder: &mut Recorder) {
     for unix_ms in [1_700_000_000_000, 1_800_000_000_000] {
-        recorder.ok(Command::Put(put("k", "v")));
+        recorder.ok(Command::put(put("k", "v")));
         compact_all(recorder);
         recorder.ok(Command::name_incarnation(Incarnation::new(unix_ms, 7)));
     }
 }
 
 fn tombstones(recorder: &mut Recorder) {
-    for write in [Command::Put(put("k", "v")), Command::DeleteRange(delete(one("k")))] {
+    for write in [Command::put(put("k", "v")), Command::delete(delete(one("k")))] {
         recorder.ok(write);
         recorder.ok(Command::DropTombstones);
         compact_all(recorder);

@@ -18,7 +18,7 @@ pub fn run(run: &mut Run) {
     run.apply(grant(lease.0, 60));
     let value = run.text(max_bytes);
     for number in 0..count {
-        run.apply(Command::Put(put_on(&keys.name(number), &value, lease.0)));
+        run.apply(Command::put(put_on(&keys.name(number), &value, lease.0)));
     }
     for kind in 0..16 {
         keys.next = 0;
@@ -33,29 +33,32 @@ pub fn run(run: &mut Run) {
     }
     run.apply(Command::LeaseRenew { ids: vec![lease] });
     let end = [
-        Command::LeaseRevoke { id: lease },
-        endings::call(EndingCall::LeaseRevoke { id: lease }),
-        endings::call(EndingCall::Crash { id: lease }),
+        Command::revoke(lease),
+        endings::call(Command::revoke(lease)),
+        endings::call(crash(lease)),
         Command::Tick,
     ];
     let end = run.random.pick(&end);
     run.apply(end);
 }
 
-/// One of the four commands that can carry `write`.
-fn wrapped(run: &mut Run, write: KvWrite, carrier: usize) -> Command {
-    let (client, fenced) = (run.text(64), |write| Fenced { fences: Vec::new(), write });
-    match (carrier, write) {
-        (0, KvWrite::Put(put)) => Command::Put(put),
-        (0, KvWrite::Txn(txn)) => Command::Txn(txn),
-        (0, KvWrite::DeleteRange(delete)) => Command::DeleteRange(delete),
-        (0 | 1, write) => Command::Fenced(fenced(write)),
-        (2, write) => Command::WriteFrom(WriteFrom { client, write: fenced(write) }),
-        (_, write) => Command::FencedShared {
-            shared: Vec::new(),
-            write: WriteFrom { client, write: fenced(write) },
-        },
-    }
+/// `op` in one of the four stored forms of a write.
+fn wrapped(run: &mut Run, op: KvWrite, form: usize) -> Command {
+    let (client, write) = (run.text(64), Write::new(op));
+    Command::Write(match form {
+        0 => write,
+        1 => Write { fences: vec![held_lock(run)], ..write },
+        2 => Write { client, ..write },
+        _ => Write { shared_fences: vec![held_lock(run)], client, ..write },
+    })
+}
+
+fn held_lock(run: &mut Run) -> Fence {
+    let (name, lease) = (key(&run.name(16)), LeaseId(run.id()));
+    run.apply_as_server(Command::grant(lease, 60));
+    run.apply_as_server(Command::Join(Join::new(name.clone(), lease)));
+    let holder = run.machine().queue_head(&name).expect("the lock was free");
+    Fence { name, token: holder.create_revision() }
 }
 
 impl Keys {

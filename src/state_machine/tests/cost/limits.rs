@@ -32,7 +32,7 @@ fn is_admitted(member: &Member, txn: &Txn) -> bool {
 #[track_caller]
 fn assert_refused(member: &mut Member, txn: Txn) {
     assert!(!is_admitted(member, &txn));
-    let outcome = member.apply(Command::Txn(txn));
+    let outcome = member.apply(Command::txn(txn));
     assert!(outcome.reply == Ok(Reply::Busy) && outcome.events.is_empty());
 }
 
@@ -47,7 +47,7 @@ fn a_transaction_is_charged_for_scanning_its_own_puts() {
 fn a_transaction_has_no_effect_if_writes_in_flight_have_filled_its_ranges() {
     let (mut member, scanning) = (latest(), writing(scans(502, Range::all(everything()))));
     assert!(is_admitted(&member, &scanning));
-    member.ok(Command::Txn(writing(puts(2_000, ""))));
+    member.ok(Command::txn(writing(puts(2_000, ""))));
     assert_refused(&mut member, scanning);
 }
 
@@ -60,7 +60,7 @@ fn few_scans_of_a_future_revision_are_admitted() {
 #[test]
 fn comparing_large_values_and_keys_counts_against_the_limit_of_a_transaction() {
     let (mut member, value) = (latest(), "x".repeat(256 << 10));
-    member.ok(Command::Txn(writing(puts(16, &value))));
+    member.ok(Command::txn(writing(puts(16, &value))));
     let sorted =
         Range { order: SortOrder::Ascend, target: SortTarget::Value, ..Range::all(everything()) };
     assert!(is_admitted(&member, &writing(scans(2, sorted.clone()))));
@@ -72,7 +72,7 @@ fn comparing_large_values_and_keys_counts_against_the_limit_of_a_transaction() {
     assert_refused(&mut member, txn(compares, Vec::new(), Vec::new()));
 
     let long_keys = (0..16).map(|number| TxnOp::Put(put(&format!("{value}{number:02}"), "")));
-    member.ok(Command::Txn(writing(long_keys)));
+    member.ok(Command::txn(writing(long_keys)));
     assert!(!is_admitted(
         &member,
         &writing(scans(1_000, Range::all(KeyRange::prefix(value.as_bytes()))))
@@ -87,9 +87,9 @@ fn a_transaction_copies_at_most_32_mib_from_cluster_version_6_on() {
         )
     };
     let mut member = at_version(5);
-    member.ok(Command::Txn(writing(puts(33, &"x".repeat(1 << 20)))));
+    member.ok(Command::txn(writing(puts(33, &"x".repeat(1 << 20)))));
     assert!(is_admitted(&member, &copying(32)) && !is_admitted(&member, &copying(33)));
-    assert_eq!(member.apply(Command::Txn(copying(33))).events.len(), 33);
+    assert_eq!(member.apply(Command::txn(copying(33))).events.len(), 33);
     member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
     assert_refused(&mut member, copying(33));
 }
@@ -99,11 +99,10 @@ fn forced_releases_keep_at_most_4_mib_of_names_from_cluster_version_6_on() {
     let (mut member, name) = (at_version(5), key(&"x".repeat(1 << 20)));
     member.ok(grant(1, 60));
     let force = |member: &mut Member| {
-        let enqueue =
-            Enqueue { name: name.clone(), lease: LeaseId(1), value: key(""), rewrite: false };
-        let token = member.apply(Command::Enqueue(enqueue)).revision;
+        let enqueue = Join::new(name.clone(), LeaseId(1));
+        let token = member.apply(Command::Join(enqueue)).revision;
         let forced = Some(Force { by: String::new(), reason: String::new() });
-        member.ok(Command::Release(Release { name: name.clone(), token, forced }));
+        member.ok(Command::Release(Release { forced, ..Release::new(name.clone(), token) }));
         member.machine.forced_releases().count()
     };
     assert_eq!([(); 5].map(|()| force(&mut member)), [1, 2, 3, 4, 5]);

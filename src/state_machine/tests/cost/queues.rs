@@ -14,8 +14,9 @@ pub fn locks(run: &mut Run) {
     let claim = Claim::new(run.text(MAX_TEXT_BYTES), 7);
     for number in 0..count {
         let lease = LeaseId(run.id());
-        run.apply(Command::LeaseGrantForLock { id: lease, ttl_seconds: 60 });
-        let enqueue = Enqueue { name: name.clone(), lease, value: value.clone(), rewrite: true };
+        run.apply(Command::LeaseGrant { id: lease, ttl_seconds: 60, is_for_lock: true });
+        let enqueue =
+            Join { value: value.clone(), rewrite: true, ..Join::new(name.clone(), lease) };
         for way in [number, number / 5] {
             let command = joining(run, way, enqueue.clone(), claim.clone());
             run.apply(command);
@@ -32,54 +33,47 @@ pub fn locks(run: &mut Run) {
         run.apply(command);
         let (name, token) = (name.clone(), create_revision);
         run.apply(Command::Note(Note::Exit { name: name.clone(), token, code: 1 }));
-        run.apply(Command::Ending(Ending::GivenUp(vec![GivenUpHold {
-            name,
-            token,
-            cause: GiveUpCause::Watchdog,
-        }])));
+        let lost = GivenUpHold { name, token, cause: GiveUpCause::Watchdog };
+        run.apply(Command::ReportLosses(vec![lost]));
     }
 }
 
-fn joining(run: &mut Run, way: usize, enqueue: Enqueue, claim: Claim) -> Command {
+fn joining(run: &mut Run, way: usize, enqueue: Join, claim: Claim) -> Command {
     let (owner, client) = (run.name(MAX_TEXT_BYTES), run.name(64));
     let join = Join {
-        enqueue: enqueue.clone(),
-        owner,
-        client: client.clone(),
-        session: true,
-        only_if_free: false,
+        owner: Some(owner),
+        client: Some(client.clone()),
+        owns_lease: true,
+        ..enqueue.clone()
     };
     let join = match way % 5 {
-        0 => return Command::Enqueue(enqueue),
+        0 => return Command::Join(enqueue),
         1 => return Command::Join(join),
-        2 => JoinKind::Enqueue(enqueue),
-        3 => JoinKind::Join(join),
-        _ => JoinKind::EnqueueFrom { enqueue, client },
+        2 => enqueue,
+        3 => join,
+        _ => Join { client: Some(client), ..enqueue },
     };
-    Command::JoinWithClaim(JoinWithClaim { claim, join })
+    Command::Join(Join { claim: Some(claim), ..join })
 }
 
 fn ending(run: &mut Run, way: usize, head: &Record, claim: Claim) -> Command {
     let (key, token) = (Bytes::copy_from_slice(head.key()), head.create_revision());
     let name = key.slice_ref(queue_name(&key).expect("it is a place"));
-    let release = |forced| Release { name: name.clone(), token, forced };
-    let hold = ReleaseHold { name: name.clone(), token, hold: claim.hold.clone() };
+    let release = |forced| Release { forced, ..Release::new(name.clone(), token) };
+    let hold =
+        ReleaseHold { name: name.clone(), token, hold: claim.hold.clone(), client: String::new() };
     let (by, reason) = (run.text(MAX_TEXT_BYTES), run.text(MAX_TEXT_BYTES));
     match way {
-        0 => Command::Leave { key, create_revision: token },
-        1 => Command::Unlock { key },
+        0 => resign(key, token),
+        1 => unlock(key),
         2 => Command::Release(release(None)),
         3 => Command::Release(release(Some(Force { by, reason }))),
-        4 => Command::ReleaseFrom(ReleaseFrom {
-            release: release(None),
-            lease: LeaseId::NONE,
-            client: by,
-        }),
+        4 => Command::Release(Release { client: Some(by), ..release(None) }),
         5 => Command::Withdraw { key, create_revision: token, claim },
         6 => Command::ReleaseHold(hold),
-        7 => endings::call(EndingCall::Unlock { key }),
-        8 => endings::call(EndingCall::Leave { key, create_revision: token }),
-        _ => endings::call(EndingCall::ReleaseHold(hold)),
+        7 => endings::call(unlock(key)),
+        8 => endings::call(resign(key, token)),
+        _ => endings::call(Command::ReleaseHold(hold)),
     }
 }
 
@@ -97,11 +91,15 @@ pub fn sessions(run: &mut Run) {
     for lease in [writer, readers] {
         let (owner, client, token_sha256) = (run.text(MAX_TEXT_BYTES), run.text(64), [7; 32]);
         run.apply(command(lease, 1, SessionAction::Open { ttl_seconds: 60, owner, client }));
-        run.apply(command(lease, 1, SessionAction::RememberLogin { token_sha256 }));
         run.apply(command(
             lease,
             1,
-            SessionAction::RememberLoginAt { token_sha256, auth_revision: 1 },
+            SessionAction::RememberLogin { token_sha256, auth_revision: OLDEST_LOGIN },
+        ));
+        run.apply(command(
+            lease,
+            1,
+            SessionAction::RememberLogin { token_sha256, auth_revision: 1 },
         ));
     }
     let enter = |lease, mut enter: Enter| {

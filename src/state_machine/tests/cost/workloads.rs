@@ -24,7 +24,7 @@ fn clear(run: &mut Run) {
     run.member.at += 1_000_000;
     let leases = run.machine().leases().iter().map(|(id, _)| expired(run, id)).collect();
     run.apply(Command::LeaseExpire { term: 1, leases });
-    run.apply(Command::DeleteRange(DeleteRange { range: everything(), prev_kv: true }));
+    run.apply(Command::delete(DeleteRange { range: everything(), prev_kv: true }));
     run.apply(Command::Compact { revision: run.machine().store().revision() });
     run.apply(Command::DropTombstones);
     while run.member.scrub(10_000) {}

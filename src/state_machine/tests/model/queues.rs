@@ -29,47 +29,20 @@ impl Model {
         command: &Command,
     ) -> Result<Reply, Rejection> {
         Ok(match command {
-            Command::Enqueue(enqueue) => {
-                if !self.leases.contains_key(&enqueue.lease.0) {
-                    return Err(Rejection::LeaseNotFound(enqueue.lease));
-                }
-                let name = std::str::from_utf8(&enqueue.name).unwrap();
-                let key = Bytes::from(format!("{name}/{}", enqueue.lease.to_hex()));
-                let present = work.pairs.get(&key).cloned();
-                if present.as_ref().is_some_and(|it| it.lease() != enqueue.lease) {
-                    return Err(Rejection::Detached(enqueue.lease));
-                }
-                let differs = present.as_ref().is_some_and(|it| it.value() != enqueue.value);
-                if present.is_none() || enqueue.rewrite && differs {
-                    work.put(&Put {
-                        key: key.clone(),
-                        value: Some(enqueue.value.clone()),
-                        lease: Some(enqueue.lease),
-                        prev_kv: false,
-                    });
-                }
-                Reply::Enqueued(Enqueued {
-                    create_revision: work.pairs[&key].create_revision(),
-                    created: present.is_none(),
-                    first: head(&work.pairs, &enqueue.name).unwrap().key() == key,
-                    lease_ttl_seconds: self.leases[&enqueue.lease.0].ttl_seconds,
-                    key,
-                })
-            }
-            Command::Leave { key, create_revision } => {
+            Command::Leave { key, create_revision, .. } => {
                 let found =
                     work.pairs.get(key).is_some_and(|it| it.create_revision() == *create_revision);
                 found.then(|| work.delete(key));
                 Reply::Left(found)
             }
-            Command::Unlock { key } => {
+            Command::Unlock { key, .. } => {
                 let named = parse_key(key).map(|(_, id)| id);
                 let found = work.pairs.get(key).is_some_and(|it| Some(it.lease().0) == named);
                 found.then(|| work.delete(key));
                 Reply::Left(found)
             }
             Command::Join(join) => {
-                let Enqueue { name, lease, .. } = &join.enqueue;
+                let Join { name, lease, .. } = join;
                 self.lease_exists(Some(*lease))?;
                 let text = std::str::from_utf8(name).unwrap();
                 let key = Bytes::from(format!("{text}/{}", lease.to_hex()));
@@ -77,14 +50,24 @@ impl Model {
                 if join.only_if_free && first.is_some_and(|first| first.key() != key) {
                     return Ok(Reply::Busy);
                 }
-                let reply = self.command(work, &Command::Enqueue(join.enqueue.clone()))?;
-                let Reply::Enqueued(queued) = &reply else { panic!("{reply:?}") };
-                self.store_client(work, queued, &join.client, join.session).owner =
-                    join.owner.clone();
-                work.effects.push(Effect::PlaceChanged { key });
-                return Ok(reply);
+                let queued = self.enqueue(work, join, key.clone())?;
+                if let Some(client) = &join.client {
+                    let info = self.store_client(work, &queued, client, join.owns_lease);
+                    if let Some(owner) = &join.owner {
+                        info.owner = owner.clone();
+                        work.effects.push(Effect::PlaceChanged { key: key.clone() });
+                    }
+                }
+                // Random commands never reach the maximum number of claims.
+                if let Some(claim) = &join.claim {
+                    let mut claims =
+                        if queued.created { BTreeSet::new() } else { work.claims.of(&key) };
+                    claims.insert(claim.clone().on_key(queued.created));
+                    work.claims.0.insert(key, claims);
+                }
+                Reply::Enqueued(queued)
             }
-            Command::Release(Release { name, token, forced }) => {
+            Command::Release(Release { name, token, forced, .. }) => {
                 let attached = |it: &Record| parse_key(it.key()).unwrap().1 == it.lease().0;
                 let place = work.pairs.values().find(|it| {
                     it.create_revision() == *token
@@ -166,44 +149,6 @@ impl Model {
                 }
                 Reply::Proclaimed(proclaimed)
             }
-            Command::Fenced(Fenced { fences, write }) => {
-                for Fence { name, token } in fences {
-                    let owner = head(&work.pairs, name)
-                        .filter(|it| parse_key(it.key()).unwrap().1 == it.lease().0);
-                    if owner.is_none_or(|owner| owner.create_revision() != *token) {
-                        return Err(Rejection::StaleFence { token: *token });
-                    }
-                }
-                let command = match write.clone() {
-                    KvWrite::Put(put) => Command::Put(put),
-                    KvWrite::DeleteRange(delete) => Command::DeleteRange(delete),
-                    KvWrite::Txn(txn) => Command::Txn(txn),
-                    KvWrite::DeleteData(_) => {
-                        unreachable!("the model gets only writes of version 0")
-                    }
-                };
-                return self.command(work, &command);
-            }
-            // Random commands never reach the maximum number of claims.
-            Command::JoinWithClaim(JoinWithClaim { claim, join }) => {
-                let reply = match join.clone() {
-                    JoinKind::Enqueue(enqueue) => self.command(work, &Command::Enqueue(enqueue)),
-                    JoinKind::Join(join) => self.command(work, &Command::Join(join)),
-                    JoinKind::EnqueueFrom { enqueue, client } => {
-                        let reply = self.command(work, &Command::Enqueue(enqueue));
-                        if let Ok(Reply::Enqueued(queued)) = &reply {
-                            self.store_client(work, queued, &client, false);
-                        }
-                        reply
-                    }
-                };
-                if let Ok(Reply::Enqueued(Enqueued { key, created, .. })) = &reply {
-                    let mut claims = if *created { BTreeSet::new() } else { work.claims.of(key) };
-                    claims.insert(claim.clone().on_key(*created));
-                    work.claims.0.insert(key.clone(), claims);
-                }
-                return reply;
-            }
             Command::Withdraw { key, create_revision, claim } => {
                 let present = work.pairs.get(key);
                 if present.is_none_or(|it| it.create_revision() != *create_revision) {
@@ -215,7 +160,7 @@ impl Model {
                     Reply::Left(true)
                 }
             }
-            Command::ReleaseHold(ReleaseHold { name, token, hold }) => {
+            Command::ReleaseHold(ReleaseHold { name, token, hold, .. }) => {
                 let place = work.pairs.values().find(|it| {
                     it.create_revision() == *token
                         && parse_key(it.key()).is_some_and(|(queue_name, lease)| {
@@ -228,11 +173,34 @@ impl Model {
                 if work.claims.end(&key, |it| it.hold == *hold) {
                     Reply::StillClaimed
                 } else {
-                    let release = Release { name: name.clone(), token: *token, forced: None };
+                    let release = Release::new(name.clone(), *token);
                     return self.command(work, &Command::Release(release));
                 }
             }
             other => unreachable!("{other:?} is not a queue command"),
+        })
+    }
+
+    fn enqueue(&self, work: &mut Work, join: &Join, key: Bytes) -> Result<Enqueued, Rejection> {
+        let present = work.pairs.get(&key).cloned();
+        if present.as_ref().is_some_and(|it| it.lease() != join.lease) {
+            return Err(Rejection::Detached(join.lease));
+        }
+        let differs = present.as_ref().is_some_and(|it| it.value() != join.value);
+        if present.is_none() || join.rewrite && differs {
+            work.put(&Put {
+                key: key.clone(),
+                value: Some(join.value.clone()),
+                lease: Some(join.lease),
+                prev_kv: false,
+            });
+        }
+        Ok(Enqueued {
+            create_revision: work.pairs[&key].create_revision(),
+            created: present.is_none(),
+            first: head(&work.pairs, &join.name).unwrap().key() == key,
+            lease_ttl_seconds: self.leases[&join.lease.0].ttl_seconds,
+            key,
         })
     }
 
@@ -242,13 +210,13 @@ impl Model {
         work: &'w mut Work,
         queued: &Enqueued,
         client: &str,
-        session: bool,
+        owns_lease: bool,
     ) -> &'w mut PlaceInfo {
         let now = Timestamp(self.now);
         let info = work.places.entry(queued.key.clone()).or_insert(PlaceInfo {
             owner: String::new(),
             client: String::new(),
-            session,
+            owns_lease,
             joined_at: now,
             granted_at: queued.first.then_some(now),
             release_request: None,
@@ -262,7 +230,7 @@ impl Model {
     /// Deletes a place, and the lease that was created for it unless another key is attached to the lease.
     fn delete_place(&mut self, work: &mut Work, key: &Bytes) {
         let lease = work.pairs[key].lease();
-        let owns_lease = work.places.get(key).is_some_and(|info| info.session)
+        let owns_lease = work.places.get(key).is_some_and(|info| info.owns_lease)
             && parse_key(key).is_some_and(|(_, named)| named == lease.0);
         let attached_keys = work.pairs.values().filter(|it| it.lease() == lease).count();
         if owns_lease && attached_keys == 1 {

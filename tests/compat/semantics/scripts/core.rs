@@ -134,7 +134,7 @@ impl Target for Core {
         let request_bytes = request.encoded_len();
         let put = convert::put(request)?;
         convert::check_size(request_bytes, MAX_REQUEST_BYTES)?;
-        match self.apply(Command::Put(put))? {
+        match self.apply(Command::put(put))? {
             (Reply::Put(reply), header) => Ok(convert::put_response(&reply, header)),
             (other, _) => unexpected(other),
         }
@@ -151,7 +151,7 @@ impl Target for Core {
 
     async fn delete_range(&mut self, request: DeleteRangeRequest) -> Answer<DeleteRangeResponse> {
         let delete = convert::delete_range(request)?;
-        match self.apply(Command::DeleteRange(delete))? {
+        match self.apply(Command::delete(delete))? {
             (Reply::DeleteRange(reply), header) => {
                 Ok(convert::delete_range_response(&reply, header))
             }
@@ -170,7 +170,7 @@ impl Target for Core {
             ));
         }
         convert::check_size(request_bytes, MAX_REQUEST_BYTES)?;
-        match self.apply(Command::Txn(txn))? {
+        match self.apply(Command::txn(txn))? {
             (Reply::Txn(reply), header) => Ok(convert::txn_response(&reply, header)),
             (other, _) => unexpected(other),
         }
@@ -185,7 +185,7 @@ impl Target for Core {
         let ttl_seconds = convert::lease_ttl_seconds(request.ttl, MIN_LEASE_TTL_SECONDS)?;
         let id = if request.id == 0 { self.next_lease } else { request.id };
         self.next_lease += 1;
-        match self.apply(Command::LeaseGrant { id: LeaseId(id), ttl_seconds })? {
+        match self.apply(Command::grant(LeaseId(id), ttl_seconds))? {
             (Reply::LeaseGranted { id, ttl_seconds }, header) => Ok(LeaseGrantResponse {
                 header: Some(header),
                 id: id.0,
@@ -197,7 +197,7 @@ impl Target for Core {
     }
 
     async fn lease_revoke(&mut self, id: i64) -> Answer<LeaseRevokeResponse> {
-        let (_, header) = self.apply(Command::LeaseRevoke { id: LeaseId(id) })?;
+        let (_, header) = self.apply(Command::revoke(LeaseId(id)))?;
         Ok(LeaseRevokeResponse { header: Some(header) })
     }
 

@@ -12,7 +12,7 @@ use holdfast_raft::replica::Failure;
 use holdfast_state_machine::AuthRejection;
 
 fn write() -> Command {
-    Command::Put(holdfast_state_machine::testing::put("rw", "v"))
+    Command::put(holdfast_state_machine::testing::put("rw", "v"))
 }
 
 #[tokio::test]
