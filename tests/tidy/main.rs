@@ -5,6 +5,7 @@
 //! The checks read text. They look at code without its comments and strings, and most of them leave
 //! tests out. If one prevents a better design, change both together.
 
+mod commands;
 mod defects;
 mod dependencies;
 mod files;
