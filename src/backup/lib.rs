@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Clusters write files in etcd's format ([`etcd`], [`bolt`]), so that etcd's tools work on them. Files from cluster
-//! version 0 may be in a format of their own, which is only read ([`format`], [`reader`]). An
+//! version 0 may be in a format of their own, which is only read ([`mod@format`], [`reader`]). An
 //! [`archive::Archive`] reads all of them as the pairs of a state, and [`verify`] checks a download in little memory.
 
 pub mod archive;

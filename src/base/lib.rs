@@ -8,7 +8,7 @@
 //! | [`types`], [`encoding`] | revisions, keys and ids, and how stored values are encoded |
 //! | [`clock`], [`vfs`] | time, randomness and files |
 //! | [`memory`], [`metrics`] | the rules for a member's memory; counters |
-//! | [`blocking`], [`stream`], [`sync`], [`thread_safe`] | helpers for tasks |
+//! | [`blocking`], [`stream`], [`sync`], [`mod@thread_safe`] | helpers for tasks |
 //! | [`mutant`], [`fuzz`], [`golden`], [`random`] | for tests: deliberate defects, damaged input, recorded bytes, seeds |
 
 pub mod blocking;

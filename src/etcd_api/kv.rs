@@ -41,7 +41,7 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// Must be wrapped in a [`crate::api::grpc::gate::Gate`], which inserts large responses.
+    /// Must be wrapped in a [`holdfast_grpc::gate::Gate`], which inserts large responses.
     pub fn new(node: Arc<Node>, timings: Arc<Timings>) -> KvService {
         KvService { node, timings, contention: Contention::default() }
     }

@@ -55,7 +55,7 @@ pub async fn caller(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failu
 }
 
 /// As [`caller`], with permissions that are not older than the call. For reads without a proposal; call
-/// [`Logins::check_auth_unchanged`] after the read.
+/// `Logins::check_auth_unchanged` after the read.
 pub async fn up_to_date(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure> {
     node.logins.catch_up_with_token(token(metadata)).await?;
     if node.logins.auth_enabled() {

@@ -16,7 +16,7 @@ pub struct CurrentKeys {
     counted: CountedKeys,
     /// The records that were written since readers got `counted`.
     pub(super) unpublished_records: usize,
-    /// `Some` while the caller of an entry accepts records beside the batch: see [`super::deletion`].
+    /// `Some` while the caller of an entry accepts records beside the batch: see `state_machine/deletion.rs`.
     pub deferred: Option<Vec<Record>>,
 }
 

@@ -32,7 +32,7 @@ pub struct Proposer {
 
 impl Proposer {
     /// Proposes `command` in the name of `principal`, and returns the result of applying it here. For clients see
-    /// [`Logins::propose_for`](crate::node::Logins::propose_for).
+    /// [`Logins::propose_for`](crate::Logins::propose_for).
     ///
     /// # Errors
     ///

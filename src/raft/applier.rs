@@ -12,7 +12,7 @@
 //! So while memory is short, the applier removes records itself, in proportion to what it adds.
 //!
 //! A *long entry* deletes so many keys that its member may miss heartbeats. The leader sends the commit index before it
-//! begins. So the followers apply the entry at the same time, and wait for the leader ([`ApplyTimes::explains_silence`]).
+//! begins. So the followers apply the entry at the same time, and wait for the leader ([`crate::apply_times`]).
 
 mod replacement;
 

@@ -1,4 +1,4 @@
-//! The formats of entries and stored values. Each is named by its first byte, and [`crate::encoding`] has the rest.
+//! The formats of entries and stored values. Each is named by its first byte, and [`holdfast_base::encoding`] has the rest.
 //! [`stored_command`] has the forms of the command within an entry.
 
 mod stored_command;
@@ -75,7 +75,7 @@ impl CommandEntry {
     ///
     /// [`Fault::LaterEntry`] for an entry that only a later release can have written;
     /// [`Fault::Undecodable`] for everything else that `encode` does not produce, and for transactions
-    /// nested deeper than [`MAX_TXN_DEPTH`].
+    /// nested deeper than [`holdfast_mvcc::MAX_TXN_DEPTH`].
     pub fn decode(index: u64, bytes: &[u8]) -> Result<CommandEntry, Fault> {
         let is_versioned = bytes.first().is_some_and(|format| *format >= FORMAT_VERSIONED_COMMAND);
         let decoded = match bytes.first() {

@@ -6,7 +6,7 @@
 //!
 //! It is a pure function, without clock, randomness or I/O. An entry carries its time, and changes to store
 //! are returned in a batch. One thread calls [`Machine::apply`]; any number of threads read through a
-//! [`Store`] at the same time.
+//! [`Store`](holdfast_mvcc::Store) at the same time.
 //!
 //! ```text
 //! CommandEntry ──> Machine::apply ──> Outcome   the answer, the events, the effects

@@ -41,7 +41,7 @@ pub enum StatePart {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateMeta {
     pub revision: i64,
-    /// [`super::NEVER_COMPACTED`] in a state with all its history.
+    /// [`holdfast_mvcc::NEVER_COMPACTED`] in a state with all its history.
     pub compacted: i64,
     /// Cluster time.
     pub now: Timestamp,

@@ -40,6 +40,7 @@ pub struct Add {
 #[derive(Debug, Args)]
 pub struct Replace {
     /// The name, id or peer URL of the member. NAME=HOST[:PORT] gives it another address
+    #[allow(rustdoc::broken_intra_doc_links, reason = "this is the text of --help")]
     member: String,
 }
 

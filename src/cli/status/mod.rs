@@ -1,7 +1,7 @@
 //! `status`: shows the cluster at a glance.
 //!
 //! One member collects the reports of all, so one endpoint is enough and no login is needed. Against etcd and earlier
-//! releases, [`by_etcd_api`] collects what they offer. [`print`] formats the result.
+//! releases, [`by_etcd_api`] collects what they offer. [`mod@print`] formats the result.
 
 pub(super) mod by_etcd_api;
 mod failures;

@@ -15,7 +15,7 @@ use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{AuthChange, AuthRejection, Command, Rejection};
 
 impl Logins {
-    /// Like [`Proposer::propose`](crate::node::Proposer::propose), in the name of a client.
+    /// Like [`Proposer::propose`](crate::Proposer::propose), in the name of a client.
     ///
     /// # Errors
     ///

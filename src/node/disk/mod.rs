@@ -1,8 +1,6 @@
-//! Protects the member and its clients from its disk.
+//! Protects the member and its clients from its disk. `raft/replica/` measures its free space, and detects a stall.
 //!
-//! - [`space`]: how much room the disk has;
 //! - [`growth`]: what is refused while the leader or a majority is low;
-//! - [`stall`]: a disk that hangs;
 //! - [`guard`]: takes the member out of service while its disk keeps it from following the cluster.
 //!
 //! `leadership/rank.rs` moves the leadership away from such disks.

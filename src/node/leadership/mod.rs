@@ -1,8 +1,8 @@
 //! The leader of the cluster, and changes of leadership.
 //!
-//! - [`role`], [`tracking`]: the leader that this member follows;
+//! - [`tracking`]: the leader that this member follows;
 //! - [`report`]: the log lines about leaders, the quorum, and a leader that commits nothing;
-//! - [`clock`], [`wall_clock`]: cluster time on the leader, and the time of day;
+//! - [`wall_clock`]: the time of day;
 //! - [`reluctance`]: which members would rather not lead;
 //! - [`backlog`], [`candidates`]: whether this member is behind, and which others are caught up;
 //! - [`rank`], [`succession`]: which member should lead, and the hand-over to it;

@@ -1,4 +1,4 @@
-//! Keeps this member's [`Role`] up to date with openraft.
+//! Keeps this member's [`Role`](holdfast_raft::replica::role::Role) up to date with openraft.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -40,7 +40,7 @@ pub(super) struct MemberFile {
     described_cluster_id: Option<String>,
     /// Whether the log has been created. If so, a missing log means that the member has lost its data.
     log_begun: bool,
-    /// CRC-32 of the fields above, in hexadecimal. See [`MemberFile::sum`].
+    /// CRC-32 of the fields above, in hexadecimal. The README of `node/` specifies it.
     checksum: String,
     /// Set in a restored cluster whose fencing tokens have at most 14 digits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

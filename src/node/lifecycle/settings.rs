@@ -23,7 +23,7 @@ pub type FounderId = Box<dyn Fn(&[String]) -> MemberId + Send + Sync>;
 /// A member's settings. They were checked for consistency.
 pub struct Settings {
     /// Contains the cluster id that follows from the flags, see
-    /// [`DataDir::cluster_id`](crate::node::DataDir::cluster_id).
+    /// [`DataDir::cluster_id`](crate::DataDir::cluster_id).
     pub identity: Identity,
     pub data_dir: PathBuf,
     /// The founders, for a new cluster.

@@ -1,7 +1,7 @@
 //! What a member reports about itself.
 //!
-//! - [`meters`]: metrics that are counted; [`stats`]: metrics that are read when asked for;
-//! - [`locks`], [`losses`], [`certificates`], [`last_backup`]: what operators are alerted about.
+//! Operators are alerted about [`locks`], [`losses`], [`certificates`] and the [`last_backup`]. The first two are here, and not in
+//! `lock/`, because each applied entry updates them.
 
 pub(super) mod certificates;
 pub(super) mod last_backup;

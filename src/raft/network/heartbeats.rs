@@ -5,7 +5,7 @@
 //! first answer that arrives *after it was sent*, which may be that to an earlier one.
 //!
 //! That is enough to know that the follower is in contact. It is not enough for a linearizable read, so
-//! [`Confirmations`](crate::raft::confirmations::Confirmations) records each answer for the request that it belongs to.
+//! [`Confirmations`](crate::confirmations::Confirmations) records each answer for the request that it belongs to.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};

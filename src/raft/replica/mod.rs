@@ -140,7 +140,7 @@ impl Replica {
         &self.shared.scheduler
     }
 
-    /// Runs `task` in [`Node::background`], as work of the current client.
+    /// Runs `task` in the background, as work of the current client.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.background.spawn(fair::inherit(Box::pin(task)));
     }
@@ -155,7 +155,7 @@ impl Replica {
         self.stopping.send_replace(true);
     }
 
-    /// No entry is applied while the guard exists. Other layers use [`reads::queries`].
+    /// No entry is applied while the guard exists. Other layers use `node/reads/queries.rs`.
     pub fn machine(&self) -> MutexGuard<'_, Machine> {
         locked(&self.machine)
     }

@@ -7,12 +7,12 @@
 //! | [`founded`], [`replaced`] | why a folder of `init` founds only one cluster, and where a replaced member's data go |
 //! | [`password_request`] | a new password without credentials, through the data directory |
 //! | [`etcd_data`] | the refusal to start empty beside data of etcd |
-//! | [`listeners`], [`incoming`] | sockets, and how connections are accepted |
+//! | [`listeners`], [`mod@incoming`] | sockets, and how connections are accepted |
 //! | [`metered`] | what connections occupy of the client budget |
 //! | [`test_member`] | a member without files, for the tests of applications |
 //! | [`check`], [`certificates`] | the faults of files, their reload, and when the certificates in use expire |
 //! | [`drift`] | whether the settings still fit the cluster |
-//! | [`transport`], [`coalesce`], [`peer_routes`], [`metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
+//! | [`transport`], [`coalesce`], [`peer_routes`], [`mod@metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
 
 mod certificates;
 pub mod check;

@@ -1,8 +1,7 @@
-//! Plain HTTP: the [`routes`] for probes and metrics, the [`gateway`] that serves the API as JSON,
-//! [`locks`] for callers without a library, and the page in [`ui`].
+//! Plain HTTP: the [`routes`] for probes and metrics, the [`gateway`] that serves the API as JSON, and the web UI in [`ui`].
+//! Locks over HTTP are in [`holdfast_lock::http`].
 //!
-//! [`cors`], [`origin`], [`hosts`], [`identity`] and [`unread_body`] are layers around them, and [`basic`] checks
-//! their passwords.
+//! [`cors`], [`origin`], [`hosts`], [`identity`] and [`unread_body`] are layers around them.
 
 pub mod cors;
 pub(crate) mod gateway;

@@ -1,5 +1,4 @@
-//! The [`page`] `/metrics` with its parts on [`locks`] and [`jobs`], and what the services count for it: [`calls`],
-//! [`client_versions`], [`timings`] and [`send_times`].
+//! The [`page`] `/metrics`, with its parts on [`locks`] and [`jobs`].
 
 pub(crate) mod jobs;
 mod locks;
