@@ -21,6 +21,7 @@ use holdfast_messages::pb::etcdserverpb::{
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use holdfast_messages::pb::holdfastpb::keys_server::Keys;
+use holdfast_messages::pb::holdfastpb::{OpenWriterRequest, OpenWriterResponse};
 use holdfast_mvcc::{DeleteRange, SortTarget, Txn, TxnOp, TxnReply, View};
 use holdfast_node::{Applied, Caller, Node};
 use holdfast_raft::replica::Failure;
@@ -54,6 +55,13 @@ impl Keys for KvService {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         self.delete(request, KvWrite::DeleteData).await
+    }
+
+    async fn open_writer(
+        &self,
+        _: Request<OpenWriterRequest>,
+    ) -> Result<Response<OpenWriterResponse>, Status> {
+        Err(status::holdfast_status(Failure::NotYetSupported))
     }
 }
 
