@@ -20,10 +20,12 @@ def _classes() -> dict[str, Any]:
         files = [
             "holdfast/v1/accounts.proto",
             "holdfast/v1/jobs.proto",
+            "holdfast/v1/keys.proto",
             "holdfast/v1/locks.proto",
             "holdfast/v1/losses.proto",
             "etcd/auth.proto",
             "etcd/kv.proto",
+            "etcd/lease.proto",
         ]
         subprocess.run(
             [*protoc, f"--descriptor_set_out={output}", *files], cwd=ROOT / "proto", check=True

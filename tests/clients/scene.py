@@ -11,7 +11,7 @@ from typing import Any
 
 from drivers import COMMANDS, Call, Driver, Want, lock
 from inbox import PATIENCE, eventually, now, patience
-from scripted import ENDPOINTS, NO_LEADER, PROBE, Server, Status, Stream
+from scripted import ENDPOINTS, MARKER, NO_LEADER, Server, Status, Stream
 
 TTL = 600
 GRACE = 30
@@ -88,7 +88,7 @@ class Scene:
     def settle(self) -> None:
         """Returns when each side has read what the other has sent, and what that caused."""
         for _ in range(2):
-            self.driver.acquire(lock(PROBE), wait=0).fails("busy")
+            self.driver.acquire(lock(MARKER), wait=0).fails("busy")
 
     def jump(self, seconds: float) -> None:
         self._jumps.append((now(), seconds))

@@ -1,18 +1,19 @@
 """A server whose answers a test chooses, for exact orders of messages.
 
-By itself it answers only Open, logins, probes, reads of locks, and while `renews` and `closes` are
-set, Ping and Close. A probe is a try of the name `probe`: its Busy proves that both sides have read
-all earlier messages.
+By itself it answers only Open, logins, probes, reads of locks, the calls for a writer's lease, and
+while `renews` and `closes` are set, Ping and Close. A try of the name `marker` gets Busy, which
+proves that both sides have read all earlier messages.
 """
 
 import itertools
 import queue
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 from google.protobuf.text_format import MessageToString
@@ -20,10 +21,16 @@ from google.protobuf.text_format import MessageToString
 from inbox import Inbox, now
 from messages import etcd, holdfast
 
-PROBE = "probe"
+MARKER = "marker"
 HOLDER = "the-holder"
 ENDPOINTS = 2
-MAX_CALLS = 16
+MAX_CALLS = 64
+# Seconds.
+HEARTBEAT = 1
+WRITER_TTL = 60
+# On a busy machine, the probe of an unused member must not overtake that of the client's own.
+UNUSED_MEMBER_DELAY = 2
+FINAL = ("holdfast-write-final", "1")
 
 
 @dataclass
@@ -33,10 +40,12 @@ class Status:
     code: grpc.StatusCode
     reason: str = ""
     text: str = "holdfast: scripted failure"
+    # Whether it ends a numbered write.
+    is_final: bool = False
 
-    def apply(self, context: grpc.ServicerContext) -> None:
-        if self.reason:
-            context.set_trailing_metadata((("holdfast-reason", self.reason),))
+    def apply(self, context: grpc.ServicerContext, *, is_numbered: bool = False) -> None:
+        trailers = [("holdfast-reason", self.reason)] if self.reason else []
+        context.set_trailing_metadata((*trailers, *[FINAL] * (self.is_final and is_numbered)))
         context.set_code(self.code)
         context.set_details(self.text)
 
@@ -48,7 +57,10 @@ UNAUTHENTICATED = Status(
     grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED", "etcdserver: invalid auth token"
 )
 STALE_TOKEN = Status(
-    grpc.StatusCode.FAILED_PRECONDITION, "STALE_TOKEN", "holdfast: stale fencing token"
+    grpc.StatusCode.FAILED_PRECONDITION,
+    "STALE_TOKEN",
+    "holdfast: stale fencing token",
+    is_final=True,
 )
 
 
@@ -70,6 +82,8 @@ class Stream:
         self.has_ended = threading.Event()
         # The ids of the Pings that the server has answered by itself.
         self.renewed: set[int] = set()
+        # The ids of the requests that are queued.
+        self.waiting: set[int] = set()
         self.requests: Inbox[Any] = Inbox()
         self.responses: queue.SimpleQueue[bytes | Status] = queue.SimpleQueue()
 
@@ -85,6 +99,10 @@ class Stream:
 
     def send(self, kind: str, **fields: Any) -> None:
         print(f"{now():.3f} endpoint {self.endpoint} sends {kind} {fields}")
+        if kind == "queued":
+            self.waiting.add(fields["id"])
+        elif kind in ("granted", "lost", "left"):
+            self.waiting.discard(fields["id"])
         self.responses.put(holdfast("SessionResponse")(**{kind: fields}).SerializeToString())
 
     def grant(self, enter: Any, token: int, slot: int = 0, floor: int | None = None) -> None:
@@ -111,6 +129,13 @@ class Stream:
         self.responses.put(status)
 
 
+class Write(NamedTuple):
+    lease: int
+    number: int
+    slot: int = 0
+    abandoned: int = 0
+
+
 @dataclass
 class KeyCall:
     """A call of etcd's KV service or of `once`, or a report of losses, which waits for `answer`."""
@@ -118,6 +143,7 @@ class KeyCall:
     method: str
     request: Any
     metadata: dict[str, Any]
+    endpoint: int
     answers: "queue.SimpleQueue[tuple[Status | None, int]]" = field(
         default_factory=queue.SimpleQueue
     )
@@ -128,6 +154,12 @@ class KeyCall:
             self.metadata[name] for name in (header, f"{header}-bin") if name in self.metadata
         ]
         return [value.encode() if isinstance(value, str) else value for value in values]
+
+    @property
+    def write(self) -> "Write | None":
+        """The identity of a numbered write."""
+        text = self.metadata.get("holdfast-write")
+        return Write(*map(int, text.split("."))) if text else None
 
     def answer(self, status: Status | None = None, checked: int = 1) -> None:
         self.answers.put((status, checked))
@@ -166,6 +198,15 @@ class Server:
         # The name in each read of a lock. Unless this status is set, all have the same holder.
         self.lookups: Inbox[bytes] = Inbox()
         self.lookup_status: Status | None = None
+        # If it is set, OpenWriter gets this answer.
+        self.writer_status: Status | None = None
+        # The lease in each request of OpenWriter, and the writers' leases that have not ended.
+        self.writer_calls: list[int] = []
+        self.writers: set[int] = set()
+        # The endpoint of each probe.
+        self.probes: Inbox[int] = Inbox()
+        # These endpoints answer no probe, and send no heartbeat.
+        self.stalled: set[int] = set()
         self.logins: list[Any] = []
         self.login_calls: list[grpc.ServicerContext] = []
         self.login_peers: list[str] = []
@@ -173,6 +214,7 @@ class Server:
         self.endpoints = ["http://127.0.0.1:0"] * endpoints
         self._leases = itertools.count(0x7000_0000_0000_0001)
         self._ttl_of: dict[int, int] = {}
+        self._endpoint_of_keys: int | None = None
         self._attaches: dict[tuple[int, int], Stream] = {}
         # The connections that may carry a password.
         self._confirmed_peers: set[str] = set()
@@ -186,14 +228,17 @@ class Server:
                 "Get": unary(self._get),
             },
             "holdfast.v1.Jobs": {
-                method: unary(partial(self._job_call, method)) for method in ("Begin", "Finish")
+                method: unary(partial(self._job_call, endpoint, method))
+                for method in ("Begin", "Finish")
             },
-            "holdfast.v1.Losses": {"Report": unary(self._report)},
+            "holdfast.v1.Keys": {"OpenWriter": unary(self._open_writer)},
+            "holdfast.v1.Losses": {"Report": unary(partial(self._report, endpoint))},
             "etcdserverpb.Auth": {"Authenticate": unary(self._authenticate)},
             "etcdserverpb.KV": {
-                method: unary(partial(self._key_call, method))
-                for method in ("Put", "DeleteRange", "Txn")
+                method: unary(partial(self._key_call, endpoint, method))
+                for method in ("Range", "Put", "DeleteRange", "Txn")
             },
+            "etcdserverpb.Lease": {"LeaseRevoke": unary(self._revoke)},
         }
         # Loaded now, so that no answer waits for protoc.
         holdfast("SessionRequest")
@@ -270,11 +315,39 @@ class Server:
         response = etcd("AuthenticateResponse")(token=f"secret-token-{len(self.logins)}")
         return bytes(response.SerializeToString())
 
-    def _report(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+    def _open_writer(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+        lease = holdfast("OpenWriterRequest").FromString(request).lease
+        self.writer_calls.append(lease)
+        if self.writer_status:
+            self.writer_status.apply(context)
+            return b""
+        if lease not in self.writers:
+            self.writers.add(lease := next(self._leases))
+        response = holdfast("OpenWriterResponse")(lease=lease, ttl_seconds=WRITER_TTL)
+        return bytes(response.SerializeToString())
+
+    def _revoke(self, request: bytes, _: grpc.ServicerContext) -> bytes:
+        self.writers.discard(etcd("LeaseRevokeRequest").FromString(request).ID)
+        return b""
+
+    def _is_used(self, endpoint: int) -> bool:
+        streams = (it for it in self.streams.history() if not it.has_ended.is_set())
+        return endpoint in (self._endpoint_of_keys, *(it.endpoint for it in streams))
+
+    def _probe(self, endpoint: int, context: grpc.ServicerContext) -> None:
+        if "token" in dict(context.invocation_metadata()):
+            self.violations.append("a probe has a token")
+        self.probes.put(endpoint)
+        if not self.stalled and not self._is_used(endpoint):
+            time.sleep(UNUSED_MEMBER_DELAY)
+        while endpoint in self.stalled and context.is_active():
+            time.sleep(0.05)
+
+    def _report(self, endpoint: int, request: bytes, context: grpc.ServicerContext) -> bytes:
         if context.peer() not in (stream.peer for stream in self.streams.history()):
             self.violations.append("a report has a connection of its own")
         message = holdfast("ReportLossesRequest").FromString(request)
-        call = KeyCall("Report", message, dict(context.invocation_metadata()))
+        call = KeyCall("Report", message, dict(context.invocation_metadata()), endpoint)
         if self.report_status or not context.add_callback(call.answer):
             call.answer(self.report_status)
         self.reports.put(call)
@@ -283,27 +356,40 @@ class Server:
             status.apply(context)
         return b""
 
-    def _await_answer(self, method: str, request: Any, context: grpc.ServicerContext) -> None:
-        call = KeyCall(method, request, dict(context.invocation_metadata()))
+    def _await_answer(
+        self, endpoint: int, method: str, request: Any, context: grpc.ServicerContext
+    ) -> None:
+        call = KeyCall(method, request, dict(context.invocation_metadata()), endpoint)
+        self._endpoint_of_keys = endpoint
+        if (write := call.write) and not 0 <= write.abandoned < write.number:
+            self.violations.append(f"a write abandons itself: {write}")
         if not context.add_callback(partial(call.answer, NO_LEADER)):
             return
         self.key_calls.put(call)
         status, checked = call.answers.get()
         if status:
-            status.apply(context)
-        elif checked:
-            context.send_initial_metadata((("holdfast-fence-checked", str(checked)),))
+            status.apply(context, is_numbered=bool(write))
+        else:
+            fences = [("holdfast-fence-checked", str(checked))] if checked else []
+            context.send_initial_metadata((*fences, *[FINAL] * bool(write)))
 
-    def _job_call(self, method: str, encoded: bytes, context: grpc.ServicerContext) -> bytes:
+    def _job_call(
+        self, endpoint: int, method: str, encoded: bytes, context: grpc.ServicerContext
+    ) -> bytes:
         """There is no record, so each holder begins the first attempt."""
         request = holdfast("AttemptRequest").FromString(encoded)
-        self._await_answer(method, request, context)
+        self._await_answer(endpoint, method, request, context)
         begun = {"verdict": "WORK", "attempt": 1} if method == "Begin" and request.token else {}
         return bytes(holdfast("BeginResponse")(**begun).SerializeToString())
 
-    def _key_call(self, method: str, encoded: bytes, context: grpc.ServicerContext) -> bytes:
+    def _key_call(
+        self, endpoint: int, method: str, encoded: bytes, context: grpc.ServicerContext
+    ) -> bytes:
         request = etcd(f"{method}Request").FromString(encoded)
-        self._await_answer(method, request, context)
+        if method == "Range" and request.key == b"\0" and request.count_only:
+            self._probe(endpoint, context)
+        else:
+            self._await_answer(endpoint, method, request, context)
         response = etcd(f"{method}Response")(header={"revision": 1})
         if method == "Txn":
             response.succeeded = True
@@ -339,17 +425,27 @@ class Server:
         stream.peer = context.peer()
         threading.Thread(target=self._read, args=(stream, requests), daemon=True).start()
         self.streams.put(stream)
-        while isinstance(response := stream.responses.get(), bytes):
+        while isinstance(response := self._next_response(stream), bytes):
             yield response
         response.apply(context)
+
+    def _next_response(self, stream: Stream) -> bytes | Status:
+        while True:
+            try:
+                return stream.responses.get(timeout=HEARTBEAT)
+            except queue.Empty:
+                is_due = stream.is_attached and stream.waiting
+                is_wanted = stream.metadata.get("holdfast-heartbeat") == "true"
+                if is_due and is_wanted and stream.endpoint not in self.stalled:
+                    return b""
 
     def _read(self, stream: Stream, requests: Iterator[Any]) -> None:
         for request in requests:
             kind = request.WhichOneof("request")
             if not stream.is_attached or kind in ("open", "attach"):
                 self.violations.append(f"{kind} was sent out of order")
-            if kind == "enter" and request.enter.wants[0].name == PROBE.encode():
-                stream.send("busy", id=request.enter.id, name=PROBE.encode(), position=1)
+            if kind == "enter" and request.enter.wants[0].name == MARKER.encode():
+                stream.send("busy", id=request.enter.id, name=MARKER.encode(), position=1)
                 continue
             if kind == "ping" and self.renews:
                 stream.renewed.add(request.ping.id)

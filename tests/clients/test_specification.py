@@ -60,8 +60,9 @@ def test_a_hold_that_is_certainly_lost_writes_nothing(scene: Scene, loss: str) -
     else:
         scene.stream.end(SESSION_ENDED)
     held.next("cancelled")
+    # The loss may end the write before this answer removes its doubt.
     attempt.answer(NO_LEADER)
-    retried.fails("stale", "lost")
+    retried.fails("stale", "lost", "unknown")
     held.guard("transact", changes={"k": "v"}).fails("stale", "lost")
     assert scene.server.key_calls.history() == [attempt]
 
@@ -135,7 +136,8 @@ def test_the_status_follows_the_session(scene: Scene) -> None:
     assert scene.driver.result("status")
 
 
-def test_a_write_is_repeated_only_if_it_has_had_no_effect(scene: Scene) -> None:
+def test_a_write_without_a_number_is_repeated_only_if_it_has_had_no_effect(scene: Scene) -> None:
+    scene.server.writer_status = Status(grpc.StatusCode.UNIMPLEMENTED)
     scene.connect()
     calls, codes = scene.server.key_calls, grpc.StatusCode
     write = scene.driver.start("put", key="k", value="v")
