@@ -7,7 +7,7 @@ from holdfast_client import _machine as m
 from holdfast_client import _messages as pb
 from holdfast_client import _steps as steps
 from holdfast_client._search import Attempt, Search
-from holdfast_client._settings import Options, resolve
+from holdfast_client._settings import Endpoint, Options, resolve
 
 A = TypeVar("A")
 WANT = pb.Want(b"a", 1, 1)
@@ -23,7 +23,8 @@ class Bench:
         defaults: Options = {"ttl": 12, "grace": 2}
         settings = resolve(list(dict.fromkeys(hosts)), defaults | options, {})
         addresses = {endpoint: hosts.count(endpoint.host) for endpoint in settings.endpoints}
-        self.search = Search(lambda: addresses, lambda: chance, self._is_away)
+        self.search = Search(lambda: addresses, lambda: chance, self._is_away, self._has_stalled)
+        self.stalled = ""
         self.preferred: str | None = None
         self.machine = m.Machine(settings, "me", self.search)
         self.now, self.granted_ttl = 100.0, settings.ttl
@@ -36,6 +37,9 @@ class Bench:
     def _is_away(self) -> bool:
         assert self.machine.stream
         return self.preferred not in (None, self.machine.stream.endpoint.host)
+
+    def _has_stalled(self, endpoint: Endpoint) -> bool:
+        return endpoint.host in self.stalled
 
     def step(self, event: steps.Event = None, after: float = 0) -> None:
         self.now += after

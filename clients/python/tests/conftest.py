@@ -1,10 +1,12 @@
 """A member in this process that grants every name except "busy"."""
 
 import os
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from queue import SimpleQueue
-from typing import Any, TypeVar, get_args
+from typing import Any, NamedTuple, TypeVar, get_args
 
 import grpc
 import pytest
@@ -16,6 +18,32 @@ R = TypeVar("R")
 
 #: Seconds. Only a failing test waits so long.
 PATIENCE = 60
+#: The lease for numbered writes.
+WRITER = 9
+
+
+class Failure(NamedTuple):
+    code: grpc.StatusCode
+    text: str
+    reason: str = ""
+    is_final: bool = False
+
+    def apply(self, context: Any) -> None:
+        trailers = {"holdfast-reason": self.reason, "holdfast-write-final": "1" * self.is_final}
+        context.set_trailing_metadata([it for it in trailers.items() if it[1]])
+        context.abort(self.code, self.text)
+
+
+TIMED_OUT = Failure(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out")
+
+
+class Put(NamedTuple):
+    request: pb.PutRequest
+    metadata: dict[str, Any]
+
+    @property
+    def number(self) -> str | None:
+        return self.metadata.get("holdfast-write")
 
 
 class Member:
@@ -25,6 +53,16 @@ class Member:
         #: The TTL that it grants, and the metadata of each Session call.
         self.ttl = 600
         self.sessions: list[dict[str, str]] = []
+        #: The responses to the next puts. Further ones succeed.
+        self.failures: list[Failure] = []
+        self.writer_refusal: Failure | None = None
+        #: The lease of each OpenWriter and LeaseRevoke.
+        self.writer_requests: list[int] = []
+        self.revoked: list[int] = []
+        self.probes = threading.Semaphore(0)
+        self.answers_puts, self.answers_probes = threading.Event(), threading.Event()
+        self.answers_leaves = True
+        self.answer_all()
         self._pool = pool
         self._answers: SimpleQueue[pb.Response | None] = SimpleQueue()
         self.server = grpc.server(pool)
@@ -33,11 +71,21 @@ class Member:
             "Get": grpc.unary_unary_rpc_method_handler(self._name_cluster),
             "Watch": grpc.unary_stream_rpc_method_handler(self._watch),
         }
-        keys: dict[str, Any] = {"Put": grpc.unary_unary_rpc_method_handler(self._put)}
-        for service, methods in (("holdfast.v1.Locks", locks), ("etcdserverpb.KV", keys)):
+        unary = grpc.unary_unary_rpc_method_handler
+        services: dict[str, dict[str, Any]] = {
+            "holdfast.v1.Locks": locks,
+            "holdfast.v1.Keys": {"OpenWriter": unary(self._open_writer)},
+            "etcdserverpb.KV": {"Put": unary(self._put), "Range": unary(self._probe)},
+            "etcdserverpb.Lease": {"LeaseRevoke": unary(self._revoke)},
+        }
+        for service, methods in services.items():
             handler = grpc.method_handlers_generic_handler(service, methods)
             self.server.add_generic_rpc_handlers([handler])
         self.endpoint = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
+
+    def answer_all(self) -> None:
+        self.answers_puts.set()
+        self.answers_probes.set()
 
     def send(self, response: pb.Response) -> None:
         self._answers.put(response)
@@ -50,6 +98,9 @@ class Member:
 
     def rest(self) -> list[object]:
         return [self.received.get() for _ in range(self.received.qsize())]
+
+    def numbers(self) -> list[str | None]:
+        return [it.number for it in self.rest() if isinstance(it, Put)]
 
     def _session(self, requests: Iterator[bytes], context: Any) -> Iterator[bytes]:
         self.sessions.append(dict(context.invocation_metadata()))
@@ -69,11 +120,13 @@ class Member:
                 case pb.Enter(id, (pb.Want(b"busy"),), only_if_free):
                     answers.put(pb.Busy(id, b"busy") if only_if_free else pb.Queued(id, id))
                 case pb.Enter(id, wants):
-                    places = tuple(pb.Held(it.name, b"", it.weight, it.limit) for it in wants)
+                    places = tuple(
+                        pb.Held(it.name, it.name + b"/key", it.weight, it.limit) for it in wants
+                    )
                     answers.put(pb.Granted(id, id, id, places))
                 case pb.Relax(id):
                     answers.put(pb.Relaxed(id))
-                case pb.Leave(id):
+                case pb.Leave(id) if self.answers_leaves:
                     answers.put(pb.Left(id))
                 case pb.Close():
                     answers.put(pb.Closed())
@@ -87,9 +140,29 @@ class Member:
         context.set_trailing_metadata([("holdfast-cluster", "1-1")])
         context.abort(grpc.StatusCode.FAILED_PRECONDITION, "another cluster")
 
-    def _put(self, request: bytes, context: Any) -> None:
-        self.received.put(dict(context.invocation_metadata()))
-        context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out")
+    def _put(self, request: bytes, context: Any) -> bytes:
+        metadata = dict(context.invocation_metadata())
+        self.received.put(Put(_codec.decode(pb.PutRequest, request), metadata))
+        self.answers_puts.wait()
+        if self.failures:
+            self.failures.pop(0).apply(context)
+        context.send_initial_metadata([("holdfast-fence-checked", "1")])
+        return b""
+
+    def _probe(self, request: bytes, context: Any) -> bytes:
+        self.probes.release()
+        self.answers_probes.wait()
+        return b""
+
+    def _open_writer(self, request: bytes, context: Any) -> bytes:
+        self.writer_requests.append(_codec.decode(pb.LeaseRequest, request).id)
+        if self.writer_refusal:
+            self.writer_refusal.apply(context)
+        return _codec.encode(pb.OpenWriterResponse(WRITER, 600))
+
+    def _revoke(self, request: bytes, context: Any) -> bytes:
+        self.revoked.append(_codec.decode(pb.LeaseRequest, request).id)
+        return b""
 
 
 @pytest.fixture(autouse=True)
@@ -99,10 +172,19 @@ def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("HOLDFAST_PASSWORD_FILE", raising=False)
 
 
-@pytest.fixture
-def member() -> Iterator[Member]:
-    with ThreadPoolExecutor(8) as pool:
+@contextmanager
+def running_member() -> Iterator[Member]:
+    with ThreadPoolExecutor(16) as pool:
         member = Member(pool)
         member.server.start()
+        try:
+            yield member
+        finally:
+            member.answer_all()
+            member.server.stop(None).wait()
+
+
+@pytest.fixture
+def member() -> Iterator[Member]:
+    with running_member() as member:
         yield member
-        member.server.stop(None).wait()

@@ -45,7 +45,6 @@ SESSION_RESPONSES: dict[str, pb.Response] = {
 }
 REQUESTS: dict[str, object] = {
     "watch_request": pb.WatchRequest(b"a"),
-    "proclaim_request": pb.ProclaimRequest(b"a", TOKEN, b"v"),
     "observe_request": pb.ObserveRequest(b"a", 9),
     "get_request": pb.TxnRequest((pb.RequestOp(pb.RangeRequest(b"k")),)),
     "put_request": pb.PutRequest(b"k", b"v"),

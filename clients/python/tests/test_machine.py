@@ -82,6 +82,25 @@ def test_a_member_of_a_group_enters_again_after_a_loss() -> None:
     assert bench.sent() == [pb.Leave(1), pb.Enter(2, (WANT,))]
 
 
+@pytest.mark.parametrize("saw_queued", [False, True])
+def test_a_waiter_that_was_removed_while_it_was_away_stays_removed(saw_queued: bool) -> None:
+    bench = Bench()
+    bench.step(steps.Acquire(1, (WANT,)))
+    bench.attached()
+    if saw_queued:
+        bench.receive(pb.Queued(1, 50))
+    bench.fail()
+    bench.receive(pb.Lost(1, pb.LossCause.FORCED, "stuck"))
+    assert isinstance(bench.did(steps.Resolve)[0].error, errors.Dismissed)
+    bench.attached()
+    assert bench.sent() == [pb.Leave(1)]
+    # Each Attach repeats the removal.
+    bench.receive(pb.Left(1))
+    bench.fail()
+    bench.receive(pb.Lost(1, pb.LossCause.FORCED, "stuck"))
+    assert not bench.outcomes()
+
+
 def test_hung_work_loses_its_lease_and_waiters_get_another() -> None:
     bench = Bench(watchdog=3).hold()
     bench.step(steps.Acquire(2, (WANT,)))

@@ -112,19 +112,6 @@ def test_break_resigns(member: Member, hf: holdfast.Client) -> None:
     assert member.expect(pb.Leave).id == term.token
 
 
-def test_a_write_in_doubt_is_not_repeated(member: Member, hf: holdfast.Client) -> None:
-    with hf.lock("a") as held:
-        held.downgrade()
-        with pytest.raises(holdfast.InvalidArgument, match="only"):
-            held.relax(1)
-        with pytest.raises(holdfast.InvalidArgument, match="exclusive"):
-            held.proclaim("v")
-        with pytest.raises(holdfast.Unavailable, match="may or may not"):
-            held.put("k", "v")
-    (metadata,) = [request for request in member.rest() if isinstance(request, dict)]
-    assert metadata["holdfast-fence-shared-bin"] == b"a=1"
-
-
 def test_close_keeps_the_lock_of_another_thread(member: Member, hf: holdfast.Client) -> None:
     with ThreadPoolExecutor() as pool:
         held = hf.lock("a").acquire()

@@ -13,11 +13,12 @@ from functools import cache, partial
 from typing import Any, Generic, TypeVar, Unpack
 
 from . import _clock, _jobs, _redirect
+from ._calls import Fences
 from ._engine import Engine, Job, engines
 from ._errors import Closed, InvalidArgument, StillHeld
 from ._events import FLUSH_SECONDS
 from ._holds import SHARED, KeyJobs, Spec, Ticket, spec, want
-from ._keys import Fences, Keys
+from ._keys import Keys
 from ._loop import Routine
 from ._machine import CLOSE_SECONDS, describe
 from ._settings import Options, resolve, seconds, to_bytes, to_name

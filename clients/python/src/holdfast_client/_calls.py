@@ -1,7 +1,7 @@
-"""The calls beside the session: their connection, time limits and retries.
+"""The calls beside the session: their time limits and retries.
 
 They share a connection and a thread of their own, so that no large value or unread stream delays
-a renewal. The session's thread opens that connection, because it has the route.
+a renewal. A call is repeated after an error or a stall. Only behind a proxy is slowness a reason.
 """
 
 import random
@@ -13,15 +13,18 @@ from typing import TypeVar
 
 from . import _codec
 from . import _errors as errors
-from ._errors import HoldfastError
-from ._http2 import Connection, Metadata, Stream
+from ._checks import Checks
+from ._http2 import NEEDS_LEADER, Connection, Metadata, Stream
+from ._link import Link, Links
 from ._login import Login
-from ._loop import Loop, Routine, Task
+from ._loop import Loop, Routine
 from ._route import Route
-from ._settings import Endpoint
+from ._silence import PROXIED_PATIENCE_SECONDS
 from ._timing import with_jitter
 
 M = TypeVar("M")
+#: Returns the metadata that fences an attempt, or raises `StaleToken`.
+Fences = Callable[[], Metadata]
 
 _FIRST_PAUSE_SECONDS = 0.01
 _LONGEST_PAUSE_SECONDS = 0.5
@@ -29,71 +32,37 @@ _LONGEST_PAUSE_SECONDS = 0.5
 _LONGEST_STREAM_PAUSE_SECONDS = 3.0
 #: A member sends a heartbeat after 2 s.
 _SILENCE_SECONDS = 5.0
-#: Proxies and firewalls drop idle connections, which would leave the next write in doubt.
-_IDLE_SECONDS = 30.0
-#: A member without a leader then refuses the call, so that another one is tried.
-NEEDS_LEADER = ("hasleader", "true")
+#: The errors that are no reason to try another member.
+_HEALTHY = (errors.TokenRefused, errors.Overloaded, errors.Spent, errors.Renumbered)
 
 
 class Calls:
-    def __init__(self, route: Route, loop: Loop, login: Login) -> None:
-        self.route, self.loop, self.login = route, loop, login
-        #: The route's generation. This copy changes only while the loop's tasks wait.
-        self.generation = 0
-        #: The index of the endpoint for the next connection.
-        self.endpoint = 0
-        self.trouble = "no response yet"
-        self._connection: Connection | None = None
-        self._generation, self._asked_at = 0, 0.0
-        #: The tasks whose writes were sent, and are not answered.
-        self.writers: set[object] = set()
-        self._connecting: Task[Connection] | None = None
+    def __init__(self, route: Route, loop: Loop, login: Login, checks: Checks) -> None:
+        self.route, self.loop, self.login, self.checks = route, loop, login, checks
+        self.links = Links(route, loop, checks)
+        #: How long the latest response to a single call has taken.
+        self.took = 0.0
         self._random = random.Random()
 
+    @property
+    def generation(self) -> int:
+        """How often another cluster has replaced the client's own."""
+        return self.links.generation
+
     async def unary(
-        self,
-        method: str,
-        request: object,
-        kind: type[M],
-        *,
-        writes: bool = False,
-        fences: Callable[[], Metadata] = tuple,
+        self, method: str, request: object, kind: type[M], *, fences: Fences = tuple
     ) -> M:
-        """Returns the answer within the client's timeout. `fences` is asked before each attempt.
+        """Returns the answer within the client's timeout. The call must be safe to repeat."""
+        patience = Patience(self)
 
-        A write is not repeated after doubt, because its first attempt could still apply.
-        """
-        settings, in_doubt, task = self.route.settings, False, self.loop.current
-        patience = inf if writes else settings.patience
-
-        async def attempt(connection: Connection, metadata: Metadata) -> M:
-            nonlocal in_doubt
+        async def exchange(link: Link, metadata: Metadata) -> M:
             fenced = fences()
-            with connection.open(method, metadata + fenced) as stream:
-                in_doubt = stream.writes = writes
-                self.writers.update([task] * writes)
-                try:
-                    answer = await stream.exchange(request, kind, patience)
-                except errors.NotApplied:
-                    in_doubt = False
-                    raise
-                except errors.Unavailable as error:
-                    raise errors.OutcomeUnknown(str(error)) if writes else error from None
-                finally:
-                    self.writers.discard(task)
-            _check_fenced(stream, connection, len(fenced))
+            with link, link.connection.open(method, metadata + fenced) as stream:
+                answer = await patience.exchange(stream, request, kind)
+            check_fenced(stream, link.connection, fenced)
             return answer
 
-        try:
-            late = errors.Silent()
-            return await self.loop.within(settings.timeout, self._repeat(attempt), late)
-        except errors.Unavailable as error:
-            if error is late and self._connection:
-                self._leave(self._connection)
-            why = f"no response within {settings.timeout} s: " * (error is late) + self.trouble
-            if in_doubt:
-                raise errors.OutcomeUnknown(f"the write may or may not apply: {why}") from None
-            raise errors.Unavailable(why) from None
+        return await self.persist(partial(self.attempt, exchange))
 
     async def stream(
         self, method: str, request: object, receive: Callable[[_codec.Buffer], Awaitable[None]]
@@ -104,13 +73,16 @@ class Calls:
         """
         generation = self.generation
 
-        async def attempt(connection: Connection, metadata: Metadata) -> None:
-            with connection.open(method, (*metadata, ("holdfast-heartbeat", "true"))) as stream:
-                stream.send(_codec.encode(request), is_last=True)
+        async def follow(link: Link, metadata: Metadata) -> None:
+            with link.connection.open(method, (*metadata, ("holdfast-heartbeat", "true"))) as it:
+                it.send(_codec.encode(request), is_last=True)
+                with link:
+                    message = await it.next(_SILENCE_SECONDS)
                 while generation == self.generation:
-                    await receive(await stream.next(_SILENCE_SECONDS))
+                    await receive(message)
+                    message = await it.next(_SILENCE_SECONDS)
 
-        await self._attempt(attempt)
+        await self.attempt(follow)
 
     async def for_ever(self, once: Callable[[], Routine[None]]) -> None:
         """Runs `once` again and again, until it raises an error that does not pass."""
@@ -123,19 +95,48 @@ class Calls:
                 pause = 0.0
             pause = await self._pause(pause, _LONGEST_STREAM_PAUSE_SECONDS)
 
-    def abandon(self, failed: Connection) -> None:
-        """Moves reads and streams away from the member that the session has given up."""
-        if (own := self._connection) and own.address == failed.address:
-            self._leave(own)
-            for stream in own.streams.values():
-                if not stream.writes:
-                    stream.end(errors.Unavailable("the session has left this member"))
+    async def persist(self, once: Callable[[], Routine[M]]) -> M:
+        """Repeats `once` through an outage, and raises `Unavailable` after the client's timeout."""
+        timeout, late = self.route.settings.timeout, errors.Silent()
+        try:
+            return await self.loop.within(timeout, self._repeat(once), late)
+        except errors.Unavailable as error:
+            if error is late:
+                self.links.leave()
+            why = f"no response within {timeout} s: " * (error is late) + self.links.trouble
+            raise errors.Unavailable(why) from None
 
-    async def _repeat(self, attempt: Callable[[Connection, Metadata], Routine[M]]) -> M:
+    async def attempt(self, call: Callable[[Link, Metadata], Routine[M]]) -> M:
+        """Makes a call at the present member, with a token. After an outage, it leaves that."""
+        link, login, token = await self.links.present(), self.login, None
+
+        async def log_in_and_call() -> M:
+            nonlocal token
+            if (token := login.token) is None:
+                with link:
+                    # The login continues, and its token serves the next attempt too.
+                    limit, late = Patience(self).seconds(), errors.Silent("no response in time")
+                    token = await self.loop.within(limit, login.metadata(link.connection), late)
+            answer = await call(link, (*token, NEEDS_LEADER))
+            self.links.note_success()
+            return answer
+
+        try:
+            # A proxy that balances calls may give a stray member the first of each connection.
+            with suppress(errors.OtherCluster):
+                return await log_in_and_call()
+            return await log_in_and_call()
+        except errors.Unavailable as error:
+            self.links.trouble = f"{link.connection.endpoint.address}: {error}"
+            if not isinstance(error, _HEALTHY):
+                self.links.leave(link)
+            raise login.explain(error, token) from None
+
+    async def _repeat(self, once: Callable[[], Routine[M]]) -> M:
         pause = 0.0
         while True:
             try:
-                return await self._attempt(attempt)
+                return await once()
             except errors.OutcomeUnknown:
                 raise
             except errors.Unavailable:
@@ -146,85 +147,31 @@ class Calls:
         await self.loop.sleep(with_jitter(pause, self._random.random()))
         return pause
 
-    async def _attempt(self, attempt: Callable[[Connection, Metadata], Routine[M]]) -> M:
-        connection, login, token = await self._connected(), self.login, None
+
+class Patience:
+    """Limits the attempts of one call if a proxy may have given it to a stalled member."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls, self._least = calls, PROXIED_PATIENCE_SECONDS
+
+    def seconds(self) -> float:
+        return max(self._least, 2 * self._calls.took) if self._calls.route.may_be_proxied() else inf
+
+    async def exchange(self, stream: Stream, request: object, kind: type[M]) -> M:
+        calls, limit = self._calls, self.seconds() if stream.is_repeatable else inf
+        began = calls.loop.time()
         try:
-            # A proxy that balances calls may give a stray member the first of each connection.
-            with suppress(errors.OtherCluster):
-                token = await login.metadata(connection)
-                return await attempt(connection, (*token, NEEDS_LEADER))
-            token = await login.metadata(connection)
-            return await attempt(connection, (*token, NEEDS_LEADER))
-        except errors.Unavailable as error:
-            self.trouble = f"{connection.endpoint.address}: {error}"
-            if not isinstance(error, errors.TokenRefused | errors.Overloaded | errors.Spent):
-                self._leave(connection)
-            raise login.explain(error, token) from None
-
-    def _leave(self, connection: Connection) -> None:
-        """Later calls go to the next member. Those that run are not disturbed."""
-        if connection is self._connection:
-            connection.retire()
-            self.route.loop.post(partial(self.route.dialer.avoid, connection.address))
-            self._connection, endpoints = None, self.route.endpoints()
-            self.endpoint += endpoints[self.endpoint % len(endpoints)] == connection.endpoint
-
-    async def _connected(self) -> Connection:
-        # Callers may give up before a call's own limit, so the silence is measured here too.
-        if (own := self._connection) and own.heard_at >= self._asked_at:
-            self._asked_at = self.loop.time()
-        elif own and self.loop.time() > self._asked_at + self.route.settings.patience:
-            self._leave(own)
-        if own := self._connection:
-            is_fresh = self.loop.time() < own.heard_at + _IDLE_SECONDS and not own.is_retired
-            is_listed = own.endpoint in self.route.settings.endpoints
-            if is_fresh and is_listed and self._generation == self.generation:
-                return own
-            own.retire()
-            self._connection = None
-        if self._connecting is None or self._connecting.is_done():
-            self._connecting = Task(self.loop, self._connect())
-        task = self._connecting
-        await self.loop.until(task.ended, task.is_done)
-        return task.result()
-
-    async def _connect(self) -> Connection:
-        endpoints = self.route.endpoints()
-        endpoint = endpoints[self.endpoint % len(endpoints)]
-        try:
-            opening = partial(_open, self.route, endpoint)
-            own, generation = await self.loop.delegate(self.route.loop, opening)
-        except HoldfastError as error:
-            self.endpoint += 1
-            self.trouble = f"{endpoint.address}: {error}"
+            answer = await stream.exchange(request, kind, limit)
+        except errors.Silent:
+            self._least = 2 * limit
             raise
-        own.join_loop(self.loop)
-        self._connection, self._generation = own, generation
-        self.trouble = f"{endpoint.address}: no response yet"
-        return own
+        calls.took = calls.loop.time() - began
+        return answer
 
 
-async def _open(route: Route, endpoint: Endpoint) -> tuple[Connection, int]:
-    """For the session's thread. Returns a connection without a loop, and its generation."""
-
-    async def connect() -> tuple[Connection, int]:
-        connection = await route.connect(endpoint, await route.resolve(endpoint))
-        try:
-            # A write to a member that hangs would be in doubt, and a login may follow.
-            await route.verify(connection)
-        except BaseException:
-            connection.retire()
-            raise
-        route.close_unused()
-        connection.leave_loop()
-        return connection, route.generation
-
-    late = errors.NotApplied("no response in time")
-    return await route.loop.within(route.settings.patience, connect(), late)
-
-
-def _check_fenced(stream: Stream, connection: Connection, fences: int) -> None:
-    if fences and stream.metadata.get("holdfast-fence-checked") != str(fences):
+def check_fenced(stream: Stream, connection: Connection, fences: Metadata) -> None:
+    """Raises unless the member that has answered on `stream` has checked all its fences."""
+    if fences and stream.metadata.get("holdfast-fence-checked") != str(len(fences)):
         raise errors.Unsupported(
             f"{connection.endpoint.address} executed the call without checking its fence: "
             "connect to members of Holdfast, not through a gRPC proxy"

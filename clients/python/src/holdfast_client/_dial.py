@@ -11,9 +11,11 @@ from functools import partial
 from math import inf
 from typing import Any, TypeVar
 
+from . import _clock
 from ._errors import NotApplied
 from ._loop import Loop, Task
 from ._settings import Endpoint, Settings
+from ._silence import Avoidance
 from ._trust import check_member
 from ._waiting import Changes, native
 
@@ -29,6 +31,8 @@ _STAGGER_SECONDS = 0.25
 #: kernel's own retries would be up to a minute apart.
 _ACCEPT_SECONDS = 2.0
 _MOST_REMEMBERED_ADDRESSES = 1024
+#: The attempts of one round are at most so far apart.
+_ROUND_SECONDS = 10.0
 #: OpenSSL's codes for a certificate whose issuer is not trusted.
 _UNKNOWN_AUTHORITY = (18, 19, 20, 21)
 
@@ -39,6 +43,7 @@ class Dialer:
         self._known: dict[Hashable, Any] = {}
         self._refreshes: dict[Hashable, Task[None]] = {}
         self._failed_at: dict[Address, float] = {}
+        self._avoidance = Avoidance()
         self._salt = os.urandom(8).hex()
 
     def in_order(self, listed: Iterable[T]) -> list[T]:
@@ -49,8 +54,10 @@ class Dialer:
 
     def count_addresses(self, endpoint: Endpoint) -> int:
         """Only one family counts, because a member may have an address in each."""
-        families = Counter(entry[0] for entry in set(self._known.get(endpoint, ())))
-        return max(families.values(), default=1)
+        if len(entries := self._known.get(endpoint, ())) <= 1:
+            return 1
+        families = Counter(entry[0] for entry in set(entries))
+        return max(families.values())
 
     def avoid(self, address: Address) -> None:
         """Makes this address the last of its name."""
@@ -58,20 +65,36 @@ class Dialer:
         if len(self._failed_at) > _MOST_REMEMBERED_ADDRESSES:
             del self._failed_at[next(iter(self._failed_at))]
 
+    def note_stall(self, address: Address) -> None:
+        self._avoidance.note_stall(_clock.now(), address)
+
+    def has_stalled(self, address: Address) -> bool:
+        """Whether it is still avoided for a stall. Any thread may call this."""
+        return self._avoidance.covers(_clock.now(), address)
+
     async def addresses(self, endpoint: Endpoint) -> list[Address]:
         """Returns the addresses of an endpoint, from the one that has not failed for longest."""
         if literal := _literal(endpoint):
             return literal
         look_up = partial(native("socket", "getaddrinfo"), endpoint.host, endpoint.port)
         await self._refreshed(endpoint, partial(look_up, type=socket.SOCK_STREAM))
-        return sorted(self.found(endpoint), key=lambda address: self._failed_at.get(address, -inf))
+        in_turn = sorted(self.found(endpoint), key=lambda it: self._failed_at.get(it, -inf))
+        # An address that has stalled has its turn only after all others have just been tried.
+        recently = self._loop.time() - _ROUND_SECONDS
+        untried = (it for it in in_turn if self._failed_at.get(it, -inf) < recently)
+        if not all(map(self.has_stalled, untried)):
+            in_turn.sort(key=self.has_stalled)
+        return in_turn
+
+    def known(self, endpoint: Endpoint) -> list[Address]:
+        """Returns its addresses without a lookup."""
+        return _literal(endpoint) or self.found(endpoint)
 
     def first_address(
         self, endpoint: Endpoint, family: socket.AddressFamily | None
     ) -> Address | None:
         """Returns the first that is known in this family, or else in the other."""
-        known = _literal(endpoint) or self.found(endpoint)
-        return min(known, key=lambda address: address[0] != family, default=None)
+        return min(self.known(endpoint), key=lambda address: address[0] != family, default=None)
 
     def found(self, endpoint: Endpoint) -> list[Address]:
         """Returns the addresses from its latest lookup, in this client's order."""

@@ -26,6 +26,7 @@ from . import _machine as machine
 from . import _messages as pb
 from . import _steps as steps
 from ._calls import Calls
+from ._checks import Checks
 from ._errors import HoldfastError
 from ._events import Events
 from ._keys import Keys
@@ -45,6 +46,8 @@ _MOST_CALLS = 32
 _SWEEP_SECONDS = 1.0
 #: How often a drain checks whether its time is over, or the last work has returned.
 _DRAIN_CHECK_SECONDS = 0.05
+#: How long a close waits for the end of the writer's lease, which is enough to pass a stall.
+_REVOKE_SECONDS = 2.0
 #: Timers stand still while the machine is suspended, so the session's thread wakes this often.
 _SESSION_SLEEP_SECONDS = 0.25
 #: The other wakes rarely, because it then competes with a renewal for the GIL.
@@ -151,7 +154,7 @@ class Engine:
         self.pending: dict[int, Pending] = {}
         self.events, self.loop = Events(), Loop()
         route = Route(self.loop, settings, self.events, self._give_up)
-        self.calls = Calls(route, Loop(), Login(settings, self.ttl))
+        self.calls = Calls(route, Loop(), Login(settings, self.ttl), Checks(route, self.ttl))
         self.session = Session(self.calls, self.events, self._report)
         self.keys = Keys(self.calls, self.session, self.events)
         self.lookups = Lookups(self.calls)
@@ -286,17 +289,30 @@ class Engine:
             Task(self.loop, self._sweep())
             Task(self.loop, self.session.follow_password_file())
             Task(self.loop, self.calls.route.follow_name())
-            while self.session.machine.phase is not machine.Phase.FINISHED and not self._is_ending:
-                left = self.session.machine.deadline() - _clock.now()
-                self.loop.turn(min(left, _SESSION_SLEEP_SECONDS))
-                self.session.step(None)
-            self.session.losses.finish()
+            self._serve()
         finally:
             try:
                 self.loop.close()
             finally:
                 self._is_ending = True
                 self.calls.loop.post(lambda: None)
+
+    def _serve(self) -> None:
+        """Returns when the client is closed, and has ended its session and its writer's lease."""
+        session, revoking = self.session, None
+        while session.machine.phase is not machine.Phase.FINISHED and not self._is_ending:
+            left = session.machine.deadline() - _clock.now()
+            self.loop.turn(min(left, _SESSION_SLEEP_SECONDS))
+            session.step(None)
+            if not revoking and session.machine.is_ending() and self.keys.writer.lease:
+                revoking = Task(self.loop, self._revoke_writer())
+        session.losses.finish()
+        while revoking and not revoking.is_done() and not self._is_ending:
+            self.loop.turn(_SESSION_SLEEP_SECONDS)
+
+    async def _revoke_writer(self) -> None:
+        revocation = self.loop.delegate(self.calls.loop, self.keys.writer.close)
+        await self.loop.within(_REVOKE_SECONDS, revocation, errors.Silent())
 
     async def _sweep(self) -> None:
         while True:
@@ -317,7 +333,8 @@ class Engine:
 
     def _give_up(self) -> None:
         self.session.step(steps.Replaced())
-        self.post_call(partial(setattr, self.calls, "generation", self.calls.route.generation))
+        generation = self.calls.route.generation
+        self.post_call(partial(setattr, self.calls.links, "generation", generation))
 
     def _report(self, action: steps.Notify | steps.Resolve) -> None:
         if pending := self.pending.get(action.handle):
@@ -355,7 +372,7 @@ class Engine:
 
     def _finish(self) -> None:
         self._is_ending = True
-        for job in [job for job, task in self._tasks.items() if task in self.calls.writers]:
+        for job in [job for job, task in self._tasks.items() if self.keys.writer.is_in_doubt(task)]:
             job.resolve(errors.OutcomeUnknown("the write may or may not apply: the client closed"))
         self._fail_all(errors.Closed("the client is closed"))
         self.calls.loop.close()

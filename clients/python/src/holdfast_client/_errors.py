@@ -62,7 +62,12 @@ class Unavailable(HoldfastError):
 
 
 class OutcomeUnknown(Unavailable):
-    """A write was sent, but got no response. It may have taken effect, or may still do so."""
+    """A write had no final response before its time or its lock ended, and may have taken effect.
+
+    It may still do so, but not after a later write of this client, unless the cluster version is
+    below 7. So repeat a write that is idempotent. Otherwise read the key, and use
+    `compare_and_swap`, which also shuts the first write out.
+    """
 
 
 class StillHeld(HoldfastError):
@@ -139,6 +144,22 @@ class Overloaded(NotApplied):
 
 class Spent(NotApplied):
     """Internal: the member is healthy, but the call needs a new connection."""
+
+
+class Renumbered(NotApplied):
+    """Internal: the member is healthy, but cannot apply a write with this number."""
+
+
+class Forgotten(Renumbered):
+    """Internal: the cluster cannot show whether an earlier attempt of the write was applied."""
+
+
+class Overtaken(Renumbered):
+    """Internal: no attempt with this number was or will be applied."""
+
+
+class UnknownMethod(Unavailable):
+    """Internal: a proxy has no route for the call, or the member is too old for it."""
 
 
 class OtherCluster(NotApplied):

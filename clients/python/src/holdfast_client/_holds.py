@@ -4,6 +4,7 @@ import logging
 import threading
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
@@ -14,11 +15,12 @@ from . import _errors as errors
 from . import _machine as machine
 from . import _messages as pb
 from . import _steps as steps
+from ._calls import Fences
 from ._engine import Engine, Job, Pending
 from ._errors import Cause, HoldfastError, InvalidArgument
 from ._events import log
 from ._http2 import Metadata
-from ._keys import Fences, Keys, Values, transaction
+from ._keys import Keys, Values, transaction
 from ._loop import Routine
 from ._settings import refuse_address, seconds, to_bytes, to_name, to_text, whole
 from ._steps import Role
@@ -33,6 +35,8 @@ _MOST_NAMES = 16
 _LARGEST_REQUEST_BYTES = 1 << 20
 #: Even a shorter wait lasts this long if the cluster has not said yet whether the lock is busy.
 LEAST_ANSWER_SECONDS = 1.0
+#: How long the release of a try waits for the cluster.
+_TRY_RELEASE_SECONDS = 3.0
 #: After these the places are kept until the work returns, so it can still save its state.
 _ORDERLY = (Cause.ASKED, Cause.MOVED, Cause.CLOSED)
 #: Only this client knows of these.
@@ -90,8 +94,10 @@ class Ticket(Pending):
         #: Each is 0 until the cluster has queued the request, or has granted it.
         self.queued_token = self.token = 0
         self.places: dict[str, Place] = {}
+        #: The key of each place, by its name.
+        self.keys: dict[bytes, bytes] = {}
         self.asked: Ask | None = None
-        self.is_released = False
+        self.is_released = self.has_lingered = False
         #: Lists the caller's other holds. The release clears it, so that tickets form no chain.
         self.enclosing: Callable[[], list[Ticket]] = list
         #: For `once`: whether its work is yet to begin, has returned, and has succeeded.
@@ -133,6 +139,7 @@ class Ticket(Pending):
                     to_text(held.name): Place(held.slot, held.floor, held.weight, held.limit)
                     for held in places
                 }
+                self.keys = {held.name: held.key for held in places}
                 self.lease = self.engine.session.lease
                 self.generation, self.token = self.engine.calls.route.generation, token
                 if self._logs_all:
@@ -286,11 +293,23 @@ class Ticket(Pending):
 
     def only_reports_end(self, error: BaseException | None) -> bool:
         """Whether `error` is no more than the work's reaction to the end of this hold."""
-        if isinstance(error, BaseExceptionGroup):
-            return all(self.only_reports_end(inner) for inner in error.exceptions)
-        was_released = isinstance(self.error, errors.LockLost) and (
-            self.error.cause is Cause.RELEASED
-        )
+        return _stems_from(error, self._is_report_of_end)
+
+    def outlasts(self, error: BaseException | None) -> bool:
+        """Whether a loop queues again because an outage has ended its work. It logs that."""
+
+        def is_passing(cause: BaseException) -> bool:
+            return isinstance(cause, errors.Unavailable) or self._is_report_of_end(cause)
+
+        if self.only_reports_end(error) or not _stems_from(error, is_passing):
+            return False
+        names = machine.describe(self.spec.wants)
+        text = f"an outage has ended the work under {names}, which queues again: {error!r}"
+        self._emit(logging.WARNING, "requeued", text)
+        return True
+
+    def _is_report_of_end(self, error: BaseException) -> bool:
+        was_released = getattr(self.error, "cause", None) is Cause.RELEASED
         is_report = isinstance(error, errors.LockLost | errors.Cancelled)
         return is_report and self.has_ended() and not was_released
 
@@ -403,8 +422,9 @@ class Guard(KeyJobs):
             raise
 
     def release(self) -> None:
-        """Releases the hold without waiting for the cluster. Later calls do nothing.
+        """Releases the hold. Later calls do nothing. `wait_released` awaits the cluster.
 
+        For threads, a lock that was taken by a try awaits that itself, for at most 3 s.
         Raises `LockLost` if the hold had ended before, because the work was then unprotected.
         """
         if self._release():
@@ -455,11 +475,22 @@ class Guard(KeyJobs):
     def _proclaim(self, value: str | bytes) -> Job[pb.Empty]:
         if self.places[self.name].limit > 1:
             raise InvalidArgument(f"only an exclusive holder of {self.name!r} can proclaim")
-        name, calls = self._ticket.spec.wants[0].name, self._ticket.engine.calls
-        request = pb.ProclaimRequest(name, self.token, to_bytes("value", value))
-        call = partial(calls.unary, "/holdfast.v1.Elections/Proclaim", request, pb.Empty)
-        # The term in the request is its fence.
-        return self._job(lambda _, fences: call(writes=True, fences=lambda: fences()[:0]))
+        key = self._ticket.keys[self._ticket.spec.wants[0].name]
+        request = pb.PutRequest(key, to_bytes("value", value), ignore_lease=True)
+        return self._job(lambda keys, fences: keys.writer.write(pb.PUT, request, pb.Empty, fences))
+
+    def _linger(self, limit: float = 0) -> Steps:
+        """Gives the cluster `limit` seconds to confirm the release, and that of a try at least 3.
+
+        Otherwise the next try, in any process, could find the lock still held.
+        """
+        ticket = self._ticket
+        limit = max(limit, _TRY_RELEASE_SECONDS if ticket.spec.wait == 0 else 0)
+        if limit and ticket.has_left() and not ticket.has_lingered:
+            ticket.has_lingered = True
+            # The client keeps trying.
+            with suppress(HoldfastError):
+                yield from self._await_release(limit)
 
     def _await_release(self, timeout: float | None = None) -> Steps:
         if not self._ticket.has_left():
@@ -504,6 +535,19 @@ class Guard(KeyJobs):
 
     def _has_ask_or_ended(self) -> bool:
         return self.asked is not None or not self.valid
+
+
+def _stems_from(error: BaseException | None, matches: Callable[[BaseException], bool]) -> bool:
+    """Whether it or an error in its chain of `raise from` matches. Of a group, all errors must."""
+    seen = set()
+    while isinstance(error, Exception) and id(error) not in seen:
+        if matches(error):
+            return True
+        if isinstance(error, ExceptionGroup):
+            return all(_stems_from(inner, matches) for inner in error.exceptions)
+        seen.add(id(error))
+        error = error.__cause__
+    return False
 
 
 def is_inside_job(engine: Engine, enclosing: Iterable[Ticket]) -> bool:

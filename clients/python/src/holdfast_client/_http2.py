@@ -30,6 +30,8 @@ Metadata = tuple[tuple[str, str], ...]
 
 #: In place of a cluster's name. A member refuses such a call with the name of its own.
 QUESTION = "?"
+#: A member without a leader then refuses the call, so that another one is tried.
+NEEDS_LEADER = ("hasleader", "true")
 
 _LARGEST_ANSWER_BYTES = 64 << 20
 #: A member can send this much on a stream whose messages are not read.
@@ -57,7 +59,8 @@ class Connection:
         self.cluster, self.is_verified = QUESTION, False
         #: Whether it takes no more calls. It closes after the last.
         self.is_retired = False
-        self.heard_at = loop.time()
+        #: When it has last received any byte, and any part of a response.
+        self.heard_at, self.answered_at = loop.time(), -inf
         self.streams: dict[int, Stream] = {}
         #: The streams with unsent bytes.
         self.sending: dict[Stream, None] = {}
@@ -85,6 +88,9 @@ class Connection:
     def has_cluster(self) -> bool:
         """Whether its calls name a cluster, instead of asking for one."""
         return self.cluster != QUESTION
+
+    def unanswered_bytes(self) -> int:
+        return sum(stream.unanswered_bytes for stream in self.streams.values())
 
     def open(self, method: str, metadata: Metadata = ()) -> "Stream":
         """Starts a call, which the end of a `with` block cancels."""
@@ -223,11 +229,13 @@ class Stream:
         self._connection, self.id = connection, id
         #: The headers and trailers of the answer.
         self.metadata: dict[str, str] = {}
-        #: Whether ending it early would leave a write in doubt.
-        self.writes = False
+        #: False if ending it early would leave a write in doubt for good.
+        self.is_repeatable = True
         self.changes = Changes()
         self._unsent, self._received = bytearray(), bytearray()
         self._messages: deque[Buffer] = deque()
+        #: The size of what it has sent since the last part of a response.
+        self.unanswered_bytes = 0
         self._unacknowledged = 0
         self._is_last = self._has_ended = self._has_news = False
         self._error: HoldfastError | None = None
@@ -250,6 +258,7 @@ class Stream:
     def send(self, message: bytes, is_last: bool = False) -> None:
         self._unsent += len(message).to_bytes(_MESSAGE_HEAD_BYTES)
         self._unsent += message
+        self.unanswered_bytes += len(message)
         self._is_last = is_last
         self._connection.sending[self] = None
         self._connection.flush_soon()
@@ -322,6 +331,7 @@ class Stream:
                 if not self.metadata.get("content-type", "").startswith("application/grpc"):
                     self.end(_status.error(self.metadata, self._connection.has_cluster()))
             case events.StreamEnded():
+                self.note_news()
                 self.end(_status.error(self.metadata, self._connection.has_cluster()))
             # A call whose answer has begun was processed, whatever the code of the reset.
             case events.StreamReset(error_code=ErrorCodes.REFUSED_STREAM) if not self.metadata:
@@ -351,5 +361,6 @@ class Stream:
         self.note_news()
 
     def note_news(self) -> None:
-        self._has_news = True
+        self._has_news, self._connection.answered_at = True, self._connection.heard_at
+        self.unanswered_bytes = 0
         self.changes.notify()

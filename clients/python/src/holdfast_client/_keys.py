@@ -1,21 +1,20 @@
 """Reads and writes of keys, as coroutines of the engine."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TypeVar
 
 from . import _errors as errors
 from . import _messages as pb
-from ._calls import Calls
+from ._calls import Calls, Fences
 from ._events import Events
-from ._http2 import Metadata
 from ._publish import Publisher
 from ._session import Session
 from ._settings import to_bytes, to_name, to_text
+from ._writer import Writer
 
 M = TypeVar("M")
-Fences = Callable[[], Metadata]
 #: Keys with their values. None is a key that is deleted, or does not exist.
 Values = Mapping[str, str | bytes | None]
 
@@ -78,7 +77,8 @@ def needing(right: str, names: Sequence[bytes]) -> Iterator[None]:
 class Keys:
     def __init__(self, calls: Calls, session: Session, events: Events) -> None:
         self._calls = calls
-        self.publisher = Publisher(calls, session, events)
+        self.writer = Writer(calls)
+        self.publisher = Publisher(calls, self.writer, session, events)
 
     async def get(self, key: bytes, fences: Fences) -> bytes | None:
         # A Range alone takes no fence.
@@ -115,10 +115,13 @@ class Keys:
         keys = [write.key for write in writes if write]
         touched = sorted({*keys, *(condition.key for condition in request.compare)})
         with needing("readwrite on the keys", touched):
+            if not keys:
+                reading = self._calls.unary(pb.TXN, request, pb.TxnResponse, fences=fences)
+                return (await reading).succeeded
             return (await self._write(pb.TXN, request, pb.TxnResponse, keys, fences)).succeeded
 
     async def range(self, request: pb.RangeRequest) -> pb.RangeResponse:
-        return await self._calls.unary("/etcdserverpb.KV/Range", request, pb.RangeResponse)
+        return await self._calls.unary(pb.RANGE, request, pb.RangeResponse)
 
     async def list(self, prefix: bytes) -> tuple[int, dict[str, bytes]]:
         """Returns a revision, and the keys that had this prefix then."""
@@ -165,7 +168,7 @@ class Keys:
     async def _write(
         self, method: str, request: object, kind: type[M], keys: Collection[bytes], fences: Fences
     ) -> M:
-        write = partial(self._calls.unary, method, request, kind, writes=True, fences=fences)
+        write = partial(self.writer.write, method, request, kind, fences)
         return await self.publisher.overwrite(keys, write)
 
 

@@ -3,22 +3,25 @@
 import socket
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from typing import NoReturn
 
 from . import _errors as errors
 from . import _messages as pb
 from . import _steps as steps
-from ._calls import NEEDS_LEADER, Calls
+from ._calls import Calls
+from ._checks import Stall, Target
 from ._dial import Address
 from ._errors import HoldfastError
-from ._http2 import Connection, Metadata, Stream
+from ._http2 import NEEDS_LEADER, Connection, Metadata, Stream
 from ._login import Login
 from ._loop import Task
 from ._machine import Machine
-from ._search import FEWEST_MEMBERS, Attempt, Need
+from ._search import Attempt, Need
 from ._timing import LONGEST_WAIT_SECONDS
+from ._waiting import Changes
 
 #: For this part of the TTL, a session waits for a new token before it attaches with its old one.
 _LOGIN_WAIT = 1 / 20
@@ -30,8 +33,10 @@ class Line:
 
     attempt: Attempt
     task: Task[None] | None = None
+    check: Task[None] | None = None
     address: Address | None = None
     connection: Connection | None = None
+    connected: Changes = field(default_factory=Changes)
     stream: Stream | None = None
     login: Login | None = None
     token: Metadata | None = None
@@ -58,6 +63,8 @@ class Lines:
         self._stays = False
         #: That of the first stream. The preferred address is in it, because it is within reach.
         self._family: socket.AddressFamily | None = None
+        self._winner: Target | None = None
+        calls.links.on_stall = lambda stall: self._loop.post(partial(self._follow, stall))
 
     def start(self, attempt: Attempt) -> None:
         line = self._running[attempt] = Line(attempt)
@@ -65,9 +72,13 @@ class Lines:
 
     def end_all_but(self, wanted: Collection[Attempt | None]) -> None:
         for line in [self._running.pop(it) for it in list(self._running) if it not in wanted]:
-            if line.task:
-                line.task.cancel()
+            for task in filter(None, (line.task, line.check)):
+                task.cancel()
             self._close_if_unused(line.connection)
+
+    def check(self, attempt: Attempt) -> None:
+        line = self._running[attempt]
+        line.check = Task(self._loop, self._check(line))
 
     def send(self, attempt: Attempt, message: pb.Request) -> None:
         stream = self._running[attempt].stream
@@ -80,13 +91,16 @@ class Lines:
     def is_away(self) -> bool:
         """Whether the client prefers another address than that of the session's stream.
 
-        It prefers none among proxies, which choose the member themselves.
+        It prefers none that has stalled, and none among proxies, which choose the member.
         """
         route, present = self._route, self.connection(self._machine.stream)
-        if not present or route.settings.listed_order or route.count_addresses() < FEWEST_MEMBERS:
+        if not present or route.settings.listed_order or route.may_be_proxied():
             return False
         self._family = self._family or present.address[0]
-        return present.address != route.dialer.first_address(route.endpoints()[0], self._family)
+        preferred = route.dialer.first_address(route.endpoints()[0], self._family)
+        return present.address != preferred and not (
+            preferred and route.dialer.has_stalled(preferred)
+        )
 
     def attached(self) -> Connection | None:
         """Returns the connection on which the session is attached, or was closed."""
@@ -116,6 +130,31 @@ class Lines:
         if connection and connection not in used:
             connection.retire()
 
+    async def _check(self, line: Line) -> None:
+        async def probe_own() -> None:
+            await self._loop.until(line.connected, lambda: line.connection)
+            own = line.connection
+            assert own
+            await self._calls.checks.probe_own(self._loop, own, own.unanswered_bytes())
+
+        stall = None
+        # The census of the start asks all addresses already.
+        if self._route.home:
+            stall = await self._calls.checks.run(self._loop, line.address, probe_own)
+        if stall:
+            self._winner = stall.winner
+            if not self._route.may_be_proxied():
+                self._calls.loop.post(partial(self._calls.links.follow, stall))
+        self._step(steps.Checked(line.attempt, stall.winner.endpoint if stall else None))
+
+    def _follow(self, stall: Stall) -> None:
+        """Leaves a member at which the calls have stalled. Behind a proxy it may be another."""
+        stream = self._machine.stream
+        is_there = stream and self._running[stream].address == stall.address
+        if stream and is_there and not self._route.may_be_proxied():
+            self._winner = stall.winner
+            self._step(steps.Checked(stream, stall.winner.endpoint))
+
     async def _run(self, line: Line) -> None:
         try:
             late = errors.Silent("no response in time")
@@ -130,6 +169,7 @@ class Lines:
     async def _prepare(self, line: Line) -> tuple[Connection, Metadata]:
         connection = line.connection = await self._connect(line)
         line.address = connection.address
+        line.connected.notify()
         if line.attempt.need is Need.OPEN:
             await self._route.verify(connection)
         return connection, await self._choose_token(line, connection)
@@ -139,11 +179,15 @@ class Lines:
         present = self.connection(self._machine.stream)
         if need is Need.LOGIN and present and not present.is_retired:
             return present
+        if line.attempt.is_for_winner and self._winner:
+            line.address = self._winner.address
+            return await self._route.connect(endpoint, [line.address])
+        await self._route.find_home()
         addresses = await self._route.resolve(endpoint)
         if line.attempt.is_for_preferred:
             preferred = self._route.dialer.first_address(endpoint, self._family)
             addresses = [preferred] if preferred else []
-        if need is Need.MOVE or self._route.count_addresses() >= FEWEST_MEMBERS:
+        if need is Need.MOVE or not self._route.may_be_proxied():
             # Otherwise all attempts for one name would end up at the member that hangs.
             rivals = list(self._running)
             if need is not Need.MOVE:
@@ -189,7 +233,7 @@ class Lines:
     async def _converse(self, line: Line, connection: Connection, token: Metadata) -> NoReturn:
         line.token = token
         # Otherwise a leader that has lost its quorum would keep an idle stream open.
-        metadata = (*token, NEEDS_LEADER)
+        metadata = (*token, NEEDS_LEADER, ("holdfast-heartbeat", "true"))
         if self._route.count_addresses() > 1:
             metadata += (("holdfast-can-move", "1"),)
         if self._route.settings.is_default_ttl:
@@ -202,7 +246,10 @@ class Lines:
             self._step(steps.Found(line.attempt))
             while True:
                 patience = inf if line.was_attached else LONGEST_WAIT_SECONDS
-                match pb.decode_response(await stream.next(patience)):
+                data = await stream.next(patience)
+                match pb.decode_response(data):
+                    case None if not data:
+                        self._step(steps.Heartbeat(line.attempt))
                     case pb.Refused(reason=pb.Reason.UNAUTHENTICATED, message=text):
                         raise errors.TokenRefused(text)
                     case response if response:
@@ -228,7 +275,7 @@ class Lines:
         may_stay = is_invited or isinstance(error, errors.TokenRefused | errors.OtherCluster)
         stays = may_stay and (line.was_attached or not line.is_repeated)
         # A new connection through a proxy may lead to a member that has a leader.
-        is_member = self._route.count_addresses() >= FEWEST_MEMBERS
+        is_member = not self._route.may_be_proxied()
         has_room = not self._kept or self._kept.is_retired
         if stays or (isinstance(error, errors.NoLeader) and is_member and has_room):
             self.keep(line.connection, stays)

@@ -15,7 +15,7 @@ from ._waiting import Changes
 _LOGIN_SECONDS = 120.0
 #: No other login joins one that tries a new password, so it is given up sooner.
 _SWITCH_SECONDS = 15.0
-#: Calls leave a silent connection after seconds, and each new one logs in. Beyond so many, a login
+#: Calls leave their connection after a timeout, and each new one logs in. Beyond so many, a login
 #: replaces the newest, so that the others keep their places in the queue.
 _MOST_LOGINS = 8
 

@@ -73,6 +73,12 @@ class Task(Generic[T]):
         if self._loop.tasks.pop(self, None) is not None and self._loop.current is not self:
             self._routine.close()
 
+    def discard(self, dispose: Callable[[T], object]) -> None:
+        """Cancels it, or disposes of the result that it has already."""
+        self.cancel()
+        if hasattr(self, "_value"):
+            dispose(self._value)
+
     def step(self) -> None:
         try:
             due = self._routine.send(None)

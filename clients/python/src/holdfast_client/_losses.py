@@ -10,8 +10,8 @@ from contextlib import suppress
 
 from . import _errors as errors
 from . import _messages as pb
-from ._calls import NEEDS_LEADER
 from ._errors import HoldfastError
+from ._http2 import NEEDS_LEADER
 from ._lines import Lines
 from ._loop import Loop, Task
 

@@ -27,17 +27,21 @@ from . import _refusals as refusals
 from . import _timing as timing
 from ._errors import Cause, HoldfastError
 from ._search import Attempt, Need, Search
-from ._settings import Settings, to_text
+from ._settings import Endpoint, Settings, to_text
+from ._silence import PROXIED_PATIENCE_SECONDS, Silence
 from ._steps import (
     Acquire,
     Action,
     Begin,
+    Check,
+    Checked,
     Confirm,
     Dial,
     Disconnect,
     Event,
     Failed,
     Found,
+    Heartbeat,
     NewPassword,
     Notify,
     Overdue,
@@ -147,8 +151,13 @@ class Machine:
         self._took = 0.0
         self._stream = _Stream()
         self._reenter_at = inf
+        self._silence = Silence()
         #: Since when a request has had no answer, and the member has sent nothing.
         self._expecting_since = inf
+        #: The handles whose callers have had no answer, and those that wait in a queue.
+        self._asking: set[int] = set()
+        self._queued: set[int] = set()
+        self._checked: Attempt | None = None
         #: By id, the released handles that may still have places; and by handle, their receipts.
         self._leaving: dict[int, int] = {}
         self._receipts: dict[int, list[int]] = {}
@@ -167,6 +176,7 @@ class Machine:
         self._now, self._actions = now, []
         self._stream.starved += starved
         self._search.excuse(starved)
+        self._silence.excuse(starved)
         self._expire()
         self._steer()
         match event:
@@ -188,8 +198,13 @@ class Machine:
                     self._take(attempt)
                 if attempt is self.stream:
                     self._stream.heard_at, self._expecting_since = now, inf
+                    self._silence.note_response(now)
                     self._receive(attempt, message)
-            case Failed(attempt) if attempt is self.stream or attempt in self._search.attempts:
+            case Heartbeat(attempt) if attempt is self.stream:
+                self._silence.note_heartbeat(now)
+            case Checked(attempt, winner) if self._is_running(attempt):
+                self._end_check(attempt, winner)
+            case Failed(attempt) if self._is_running(attempt):
                 self._fail(attempt, event.error, event.stays)
             case Reconfigure(settings):
                 self._settings = settings
@@ -206,6 +221,10 @@ class Machine:
         self._advance()
         return self._actions
 
+    def is_ending(self) -> bool:
+        """Whether the client is closed, and all its work has returned."""
+        return self._close_by < inf or self.phase is Phase.FINISHED
+
     def expiry_cause(self) -> Cause:
         """Returns why the holds end if the session is not renewed again."""
         return Cause.WATCHDOG if self._stalled_at() <= self._usable_until() else Cause.UNCONFIRMED
@@ -217,7 +236,7 @@ class Machine:
 
     def deadline(self) -> float:
         """Returns when `step` is due even without an event."""
-        times = [self._close_by, self._silent_at(), self._reenter_at]
+        times = [self._close_by, self._silent_at(), self._check_at(), self._reenter_at]
         times.append(self._search.due_at(self._holds_end()))
         if self._holding:
             times.append(self._usable_until())
@@ -249,8 +268,14 @@ class Machine:
     def _ping_at(self) -> float:
         early = max(self._stream.ping_jitter, _HURRY * self._stream.starved)
         usual = self._renewed_at + timing.ping_interval(self.ttl) - early
-        patience = self._settings.patience
+        if not self._is_impatient():
+            return usual
+        patience = PROXIED_PATIENCE_SECONDS
         return min(usual, max(self._renewed_at + patience, self._expecting_since + patience / 2))
+
+    def _is_impatient(self) -> bool:
+        """Whether a request without any answer makes the stream late, whatever a check finds."""
+        return self._expecting_since < inf and (self._closing or self._search.may_be_proxied())
 
     def _silent_at(self) -> float:
         stream = self._stream
@@ -260,14 +285,13 @@ class Machine:
             # The answer to Attach has a message for each request, which may be thousands.
             since = max(since, stream.heard_at)
         least = timing.slow_answer_limit(self.ttl, self._took, bool(self._holding))
-        usual = since + max(timing.answer_limit(self.ttl), least)
-        # A long TTL must not keep a caller at a silent member, nor a slow answer one that closes.
-        if self._closing:
-            patience = min(self._settings.patience, _CLOSE_PATIENCE_SECONDS)
-        else:
-            patience = max(self._settings.patience, least)
-        for_caller = max(since, self._expecting_since) + patience
-        return min(usual, for_caller) + stream.starved
+        late_at = since + max(timing.answer_limit(self.ttl), least)
+        if self._is_impatient():
+            patience = (
+                _CLOSE_PATIENCE_SECONDS if self._closing else max(PROXIED_PATIENCE_SECONDS, least)
+            )
+            late_at = min(late_at, max(since, self._expecting_since) + patience)
+        return late_at + stream.starved
 
     def _stalled_at(self) -> float:
         return next(iter(self._progress.values()), inf) + self._settings.watchdog
@@ -289,14 +313,14 @@ class Machine:
             self._deliver_grants()
             self._send_commands()
         if self._now >= self._silent_at():
-            self._stream.is_overdue = True
-            self._actions.append(Overdue())
+            self._note_overdue()
         if self._closing:
             self._close()
-        if self._expects_answer():
-            self._expecting_since = min(self._expecting_since, self._now)
-        else:
+        if not self._expects_answer():
+            self._silence.note_idle()
             self._expecting_since = inf
+        elif self.phase is Phase.ATTACHED or not self._lease:
+            self._expecting_since = min(self._expecting_since, self._now)
         if self._need() is Need.OPEN and not self._is_wanted():
             self._disconnect(errors.Silent("no response in time"))
             self.phase = Phase.IDLE
@@ -307,12 +331,55 @@ class Machine:
         self._steer()
         if self._now >= self._search.due_at(self._holds_end()):
             self._actions.append(Dial(self._search.start(self._now)))
+            if self._search.need in (Need.OPEN, Need.ATTACH):
+                self._silence.note_response(self._now)
+        if self._now >= self._check_at() and (attempt := self._awaited()):
+            self._checked = attempt
+            self._actions.append(Check(attempt))
+
+    # Checks.
 
     def _expects_answer(self) -> bool:
-        stream = self._stream
-        if self.phase is Phase.ATTACHED:
-            return bool(stream.unanswered or self._leaving or stream.close_sent)
-        return self.phase is Phase.ATTACHING and not self._lease
+        is_closing = self._close_by < inf
+        return bool(self._asking or self._stream.unanswered or self._leaving or is_closing)
+
+    def _is_running(self, attempt: Attempt | None) -> bool:
+        return attempt is not None and (attempt is self.stream or attempt in self._search.attempts)
+
+    def _awaited(self) -> Attempt | None:
+        """Returns the stream, or during a search for one the latest attempt."""
+        if self.stream and not self._stream.is_overdue:
+            return self.stream
+        return self._search.attempts[-1] if self._search.attempts else None
+
+    def _check_at(self) -> float:
+        if self._is_running(self._checked) or not self._awaited():
+            return inf
+        return self._silence.check_at(has_waiter=bool(self._queued))
+
+    def _ask(self, handle: int) -> None:
+        if handle not in self._asking:
+            self._asking.add(handle)
+            self._silence.note_call(self._now)
+
+    def _end_check(self, attempt: Attempt, winner: Endpoint | None) -> None:
+        if attempt is self._checked:
+            self._checked = None
+            self._silence.note_checked(self._now)
+        if winner is None:
+            return
+        if attempt is self.stream:
+            self._note_overdue()
+            self._steer()
+        if self._search.need in (Need.OPEN, Need.ATTACH):
+            self._search.go_to(winner)
+
+    def _note_overdue(self) -> None:
+        if not self._stream.is_overdue:
+            self._stream.is_overdue = True
+            self._actions.append(Overdue())
+
+    # Renewals and the close.
 
     def _confirm(self, sent_at: float) -> None:
         self._note_wait()
@@ -344,8 +411,9 @@ class Machine:
             self._took = self._now - self._stream.sent_at
 
     def _close(self) -> None:
-        if not self._requests:
-            self._close_by = min(self._close_by, self._now + CLOSE_SECONDS)
+        if not self._requests and self._close_by == inf:
+            self._close_by = self._now + CLOSE_SECONDS
+            self._silence.note_call(self._now)
         # An Open that is under way creates a lease, which would otherwise stay for its TTL.
         awaits_answer = self.phase is Phase.ATTACHING and not self._stream.is_overdue
         may_have_lease = bool(self._lease) or awaits_answer
@@ -449,6 +517,8 @@ class Machine:
         for request in self._by_id.values():
             request.id = 0
         self._by_id.clear()
+        for request in self._waiters():
+            self._ask(request.handle)
         self._have_left(*self._leaving)
         self._progress.clear()
         self._lease, self._renewed_at = 0, -inf
@@ -476,6 +546,7 @@ class Machine:
             else:
                 self._enter(request)
         self._stream.named.clear()
+        self._asking -= self._users
         self._confirm(attempt.first_sent_at)
         self._actions.append(Ready(attempt, self._lease))
 
@@ -487,6 +558,8 @@ class Machine:
             return
         if isinstance(event, Use):
             self._users.add(event.handle)
+            if self.phase is not Phase.ATTACHED:
+                self._ask(event.handle)
         else:
             self._requests[event.handle] = _Request(event)
             self._enter(self._requests[event.handle])
@@ -494,6 +567,7 @@ class Machine:
             self.phase = Phase.SEARCHING
 
     def _enter(self, request: _Request) -> None:
+        self._ask(request.handle)
         if self.phase is Phase.ATTACHED:
             self._last_id += 1
             request.id = self._last_id
@@ -505,6 +579,8 @@ class Machine:
     def _leave(self, request: _Request) -> bool:
         """Returns whether it may have places. Without a stream, the next Attach finds them."""
         left, request.id = request.id, 0
+        self._asking.discard(request.handle)
+        self._queued.discard(request.handle)
         self._stream.grants.pop(left, None)
         if self._by_id.pop(left, None) is None:
             return False
@@ -517,6 +593,7 @@ class Machine:
 
     def _release(self, handle: int) -> None:
         self._users.discard(handle)
+        self._asking.discard(handle)
         self._progress.pop(handle, None)
         if request := self._requests.pop(handle, None):
             self._end_hold(request, errors.LockLost("the hold was released", Cause.RELEASED))
@@ -524,6 +601,7 @@ class Machine:
             if self._leave(request):
                 self._leaving[left] = handle
                 self._receipts[handle] = []
+                self._silence.note_call(self._now)
 
     def _have_left(self, *ids: int) -> None:
         for left in ids:
@@ -541,6 +619,7 @@ class Machine:
             return
         request = self._requests[event.handle]
         request.relaxing.append(event)
+        self._ask(event.handle)
         if self.phase is Phase.ATTACHED:
             self._queue_relax(request, event)
 
@@ -549,6 +628,7 @@ class Machine:
 
     def _queue(self, command: pb.Enter | pb.Leave | pb.Relax) -> None:
         self._stream.unsent.setdefault(command.id, []).append(command)
+        self._silence.note_call(self._now)
 
     def _send_commands(self) -> None:
         stream = self._stream
@@ -591,9 +671,14 @@ class Machine:
                     self._have_left(message.id)
 
     def _answer(self, request: _Request, message: pb.Answer) -> None:
+        self._asking.discard(request.handle)
         if request.token:
             self._answer_holder(request, message)
             return
+        if isinstance(message, pb.Queued):
+            self._queued.add(request.handle)
+        elif isinstance(message, pb.Granted):
+            self._queued.discard(request.handle)
         role = request.asked_for.role
         match message:
             case pb.Granted() if role is not Role.MEMBER:
@@ -673,6 +758,7 @@ class Machine:
         for request in self._waiters():
             self._fail_waiter(request, error)
         self._actions += (Resolve(user, error) for user in sorted(self._users))
+        self._asking -= self._users
         self._users.clear()
 
     def _lose(self, request: _Request, cause: Cause, message: pb.Lost | None = None) -> None:

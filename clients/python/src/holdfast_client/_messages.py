@@ -6,7 +6,8 @@ from typing import Annotated, get_args
 from . import _codec
 from ._struct import Struct
 
-TXN, PUT = "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/Put"
+RANGE, TXN, PUT = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/Put"
+OPEN_WRITER = "/holdfast.v1.Keys/OpenWriter"
 LEASE_GRANT, LEASE_REVOKE = "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseRevoke"
 REPORT_LOSSES = "/holdfast.v1.Losses/Report"
 
@@ -29,6 +30,8 @@ class Reason(IntEnum):
     UNAUTHENTICATED = 18
     PERMISSION_DENIED = 19
     CLUSTER_VERSION = 20
+    WRITE_FORGOTTEN = 21
+    WRITE_OVERTAKEN = 22
 
 
 class Command(IntEnum):
@@ -205,12 +208,6 @@ class GetResponse(Struct):
     lock: Annotated[Lock | None, 2] = None
 
 
-class ProclaimRequest(Struct):
-    name: Annotated[bytes, 1] = b""
-    term: Annotated[int, 2] = 0
-    value: Annotated[bytes, 3] = b""
-
-
 class ObserveRequest(Struct):
     name: Annotated[bytes, 1] = b""
     after_revision: Annotated[int, 2] = 0
@@ -255,6 +252,14 @@ class ReportLossesRequest(Struct):
     holds: Annotated[tuple[LostHold, ...], 1] = ()
 
 
+# From proto/holdfast/v1/keys.proto. The request has the shape of `LeaseRequest`.
+
+
+class OpenWriterResponse(Struct):
+    lease: Annotated[int, 1] = 0
+    ttl_seconds: Annotated[int, 2] = 0
+
+
 # etcd's API, from proto/etcd.
 
 
@@ -275,6 +280,7 @@ class PutRequest(Struct):
     key: Annotated[bytes, 1] = b""
     value: Annotated[bytes, 2] = b""
     lease: Annotated[int, 3] = 0
+    ignore_lease: Annotated[bool, 6] = False
 
 
 class DeleteRangeRequest(Struct):

@@ -5,7 +5,7 @@ A *sweep* reads the lease of each key, in batches. A missing key is restored in 
 1. If it is still missing, it is written with a new, temporary lease.
 2. If it still has that lease, it is written with the session's.
 
-Either request can apply long after it has timed out. A late step 2 fails its condition after any
+Without a number, either request can apply late. A late step 2 fails its condition after any
 other write. A late step 1 would undo a deletion, so if it is in doubt, its lease is revoked before
 the client writes a published key again.
 
@@ -29,6 +29,7 @@ from ._loop import Routine, Task
 from ._session import Session
 from ._settings import to_text
 from ._waiting import Changes
+from ._writer import Writer
 
 M = TypeVar("M")
 
@@ -54,8 +55,8 @@ class _Publication:
 
 
 class Publisher:
-    def __init__(self, calls: Calls, session: Session, events: Events) -> None:
-        self._calls, self._session, self._events = calls, session, events
+    def __init__(self, calls: Calls, writer: Writer, session: Session, events: Events) -> None:
+        self._calls, self._writer, self._session, self._events = calls, writer, session, events
         #: Only the holder of the turn changes these two.
         self._published: dict[bytes, _Publication] = {}
         self._lease_in_doubt = 0
@@ -85,7 +86,7 @@ class Publisher:
             self._published[key] = _Publication(value, lease, doubted_in=lease)
             try:
                 request = pb.PutRequest(key, value, lease)
-                await self._calls.unary(pb.PUT, request, pb.Empty, writes=True)
+                await self._writer.write(pb.PUT, request, pb.Empty)
             except errors.OutcomeUnknown:
                 raise
             except HoldfastError:
@@ -244,7 +245,7 @@ class Publisher:
             return pb.RequestOp(request_txn=pb.TxnRequest((put,), (condition(key),)))
 
         request = pb.TxnRequest(tuple(map(step, keys)))
-        await self._calls.unary(pb.TXN, request, pb.Empty, writes=True)
+        await self._writer.write(pb.TXN, request, pb.Empty)
         for key in keys:
             self._published[key].lease = lease
 

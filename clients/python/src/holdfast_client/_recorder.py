@@ -172,7 +172,7 @@ class Recorder:
 
     async def _call(self, method: str, request: AttemptRequest, kind: type[M]) -> M:
         """Takes its turn among the client's calls. Raises `LockLost` if the lock is not held."""
-        call = partial(self._engine.calls.unary, method, request, kind, writes=True)
+        call = partial(self._engine.calls.unary, method, request, kind)
         if method == FINISH:
             # Only the member decides whether the hold has lasted long enough.
             job = Job(self._engine, call)

@@ -21,6 +21,7 @@ from ._home import has_majority
 from ._http2 import QUESTION, Connection
 from ._loop import Loop, Task
 from ._preference import LOOKUP_SECONDS, LookupPace
+from ._search import FEWEST_MEMBERS
 from ._settings import Endpoint, Settings
 from ._waiting import Changes
 
@@ -30,7 +31,7 @@ _STRAGGLERS = 1 / 50
 _MAJORITY = 1 / 5
 #: A sole address may be a proxy. The start asks it so often, and needs most of the answers.
 _SOLE_QUESTIONS = 5
-#: The connections of the first census serve the attempts of a slow start for so long, or until the
+#: The connections of the first census or of a check wait so long for an attempt, or until the
 #: session is attached or a call has its connection.
 _UNUSED_SECONDS = 5.0
 #: A balancer is unlikely to choose one stray member so often in a row. The rounds also outlast an
@@ -62,7 +63,7 @@ class Route:
         #: Why endpoints have not answered at the start. The first connection skips them.
         self._absent: dict[Endpoint, HoldfastError] = {}
         self._strays: dict[Endpoint, str] = {}
-        #: The connections of the first census, until one of them is taken.
+        #: The connections of the first census, or the winner of a check, until one is taken.
         self._unused: list[Connection] = []
 
     def endpoints(self) -> list[Endpoint]:
@@ -75,6 +76,15 @@ class Route:
 
     def count_addresses(self) -> int:
         return sum(self.addresses().values())
+
+    def may_be_proxied(self) -> bool:
+        """Any thread may call this."""
+        return sum(map(self.dialer.count_addresses, set(self.settings.endpoints))) < FEWEST_MEMBERS
+
+    def has_stalled(self, endpoint: Endpoint) -> bool:
+        """Whether all its addresses are avoided for a stall. Any thread may call this."""
+        known = self.dialer.known(endpoint)
+        return bool(known) and all(map(self.dialer.has_stalled, known))
 
     async def follow_name(self) -> None:
         """Looks the first endpoint up regularly, once that has had several addresses."""
@@ -100,16 +110,19 @@ class Route:
         if is_attached and self._inquiry:
             self._inquiry.cancel()
 
-    async def resolve(self, endpoint: Endpoint) -> list[Address]:
-        """Returns its addresses in turn, once the client's cluster is known."""
+    async def find_home(self) -> None:
+        """Waits for the census of the start, unless the client's cluster is known."""
         if self.home is None:
             if self._census is None or self._census.is_done():
-                self._census = Task(self.loop, self._find_home())
+                self._census = Task(self.loop, self._take_census())
             census = self._census
             await self.loop.until(census.ended, census.is_done)
             census.result()
-            if self.home is None:
-                raise self._absent.get(endpoint) or errors.NotApplied("no response in time")
+
+    async def resolve(self, endpoint: Endpoint) -> list[Address]:
+        """Returns its addresses in turn, after `find_home`."""
+        if self.home is None:
+            raise self._absent.get(endpoint) or errors.NotApplied("no response in time")
         if error := self._absent.pop(endpoint, None):
             raise error
         return await self.dialer.addresses(endpoint)
@@ -119,7 +132,7 @@ class Route:
         # Now, because the next attempt may start before this one has ended.
         self.dialer.avoid(addresses[0])
         unused = self._take_unused((endpoint, addresses[0]))
-        connection = unused or await self._dial(endpoint, addresses)
+        connection = unused or await self.dial(endpoint, addresses)
         self.dialer.avoid(connection.address)
         return connection
 
@@ -160,35 +173,43 @@ class Route:
             self._inquiry = Task(self.loop, self._inquire(name))
         self._skips_inquiry = False
 
-    def _keep_unused(self, connection: Connection) -> None:
+    def keep_unused(self, connection: Connection) -> None:
+        """Keeps a verified connection for `connect`. Call `close_unused_later` afterwards."""
+        self._unused.append(connection)
+
+    def _keep_from_census(self, connection: Connection) -> None:
         if self._census and not self._census.is_done():
-            self._unused.append(connection)
+            self.keep_unused(connection)
         else:
             connection.retire()
 
     def _take_unused(self, wanted: tuple[Endpoint, Address]) -> Connection | None:
-        taken = next((it for it in self._unused if (it.endpoint, it.address) == wanted), None)
+        usable = (it for it in reversed(self._unused) if not it.is_retired)
+        taken = next((it for it in usable if (it.endpoint, it.address) == wanted), None)
         if taken:
             self._unused.remove(taken)
         return taken
 
     def close_unused(self) -> None:
-        """Closes the connections of the first census that no attempt has taken."""
+        """Closes the kept connections that no attempt has taken."""
         while self._unused:
             self._unused.pop().retire()
 
-    async def _close_unused_later(self) -> None:
-        await self.loop.sleep(_UNUSED_SECONDS)
-        self.close_unused()
+    def close_unused_later(self) -> None:
+        async def close() -> None:
+            await self.loop.sleep(_UNUSED_SECONDS)
+            self.close_unused()
 
-    async def _dial(self, endpoint: Endpoint, addresses: list[Address]) -> Connection:
+        Task(self.loop, close())
+
+    async def dial(self, endpoint: Endpoint, addresses: list[Address]) -> Connection:
         connection = Connection(self.loop, endpoint, *await self.dialer.dial(endpoint, addresses))
         connection.cluster = self.home or connection.cluster
         return connection
 
     async def identify(self, endpoint: Endpoint, address: Address) -> Connection:
         """Returns a connection whose `cluster` is its member's. Raises `Unsupported` for etcd."""
-        connection = await self._dial(endpoint, [address])
+        connection = await self.dial(endpoint, [address])
         try:
             connection.cluster, connection.is_verified = await _ask(connection), True
         except BaseException:
@@ -199,10 +220,10 @@ class Route:
             self._at_home.add(address)
         return connection
 
-    async def _find_home(self) -> None:
+    async def _take_census(self) -> None:
         # The answers of a census that has failed do not count.
         self.close_unused()
-        census = _Census(self, self.settings.timeout, self._keep_unused, _SOLE_QUESTIONS)
+        census = _Census(self, self.settings.timeout, self._keep_from_census, _SOLE_QUESTIONS)
         began = self.loop.time()
         await self.loop.until(census.changes, lambda: census.named or census.is_complete())
         patience = max(self.loop.time() - began, self.settings.timeout * _STRAGGLERS)
@@ -214,7 +235,7 @@ class Route:
         limit = self.settings.timeout * _MAJORITY
         await self.loop.until(census.changes, census.has_half, limit)
         await self.loop.until(census.changes, census.is_complete, patience)
-        Task(self.loop, self._close_unused_later())
+        self.close_unused_later()
         named = dict.fromkeys(census.named)
         home = next((name for _, name in named), None)
         if any(name != home for _, name in named):

@@ -22,7 +22,7 @@ from ._settings import Endpoint
 #: The size of the smallest cluster that outlasts a member. Fewer addresses may be proxies.
 FEWEST_MEMBERS = 3
 #: A proxy may choose a hung member again and again, so this many attempts can run through it.
-_MOST_PROXIED_ATTEMPTS = 8
+MOST_PROXIED_ATTEMPTS = 8
 
 
 class Need(Enum):
@@ -52,6 +52,8 @@ class Attempt:
     began_at: float = -inf
     #: Whether it goes to the first address of its endpoint, instead of the next in turn.
     is_for_preferred: bool = False
+    #: Whether it goes to the winner of a check.
+    is_for_winner: bool = False
     #: Its connection may be dead, so it leaves room for another. Its member may also just be slow.
     is_stale: bool = False
 
@@ -59,7 +61,7 @@ class Attempt:
 class Search:
     """`addresses` counts those of each endpoint, in this client's order. `chance` is for jitter.
 
-    `is_away` is that of `Preference`.
+    `is_away` is that of `Preference`, and `has_stalled` returns whether an endpoint is avoided.
     In all methods, `holds_end` is when the holds are cancelled, or None without holds.
     """
 
@@ -68,8 +70,9 @@ class Search:
         addresses: Callable[[], Mapping[Endpoint, int]],
         chance: Callable[[], float],
         is_away: Callable[[], bool] = lambda: False,
+        has_stalled: Callable[[Endpoint], bool] = lambda _: False,
     ) -> None:
-        self._addresses, self.chance = addresses, chance
+        self._addresses, self.chance, self._has_stalled = addresses, chance, has_stalled
         self.preference = Preference(is_away, chance)
         self.need: Need | None = None
         #: The running attempts. The caller ends each that disappears from here.
@@ -87,9 +90,14 @@ class Search:
         self._turn = 0
         #: Whether the next attempt repeats the latest endpoint, or goes to the preferred address.
         self._repeats = self._tries_preferred = False
+        #: The winner of a check, where the next attempt begins at once.
+        self._winner: Endpoint | None = None
         self._next_stale_at = inf
         #: The endpoint of the stream that is to be replaced, and then that of each attempt to move.
         self._tried: list[Endpoint] = []
+
+    def may_be_proxied(self) -> bool:
+        return self._count_addresses() < FEWEST_MEMBERS
 
     def is_running(self) -> bool:
         """It also runs while its chosen stream waits for Attached."""
@@ -120,8 +128,14 @@ class Search:
     def reset_backoff(self, now: float) -> None:
         self._began_at, self._retry_at, self._failures_in_round = now, now, 0
 
+    def go_to(self, winner: Endpoint) -> None:
+        """Lets the next attempt of a running search begin there at once, if it has room."""
+        if winner in self._candidates():
+            self._winner = winner
+
     def suspend(self) -> None:
         """Drops the attempts. The backoff continues if the session needs another stream."""
+        self._winner = None
         self.need, self.attempts, self._retry_at = None, [], None
 
     def succeed(self, now: float) -> None:
@@ -152,6 +166,8 @@ class Search:
         """Returns when to `start` the next attempt, or without room when to `mark_stale` again."""
         if not self.need:
             return inf
+        if self._winner:
+            return -inf
         if not self._candidates():
             return self._next_stale_at
         if self._retry_at is not None:
@@ -164,7 +180,10 @@ class Search:
     def start(self, now: float) -> Attempt:
         assert self.need
         endpoints = list(self._addresses())
-        if self._tries_preferred:
+        if self._winner:
+            attempt = Attempt(self._winner, self.need, began_at=now, is_for_winner=True)
+            self._turn_to(attempt.endpoint, beyond=1)
+        elif self._tries_preferred:
             attempt = Attempt(endpoints[0], self.need, began_at=now, is_for_preferred=True)
             # The first endpoint gets no second turn in a row.
             self._turn = max(self._turn % len(endpoints), 1)
@@ -172,6 +191,7 @@ class Search:
             attempt = Attempt(self._candidates()[0], self.need, began_at=now)
             self._turn_to(attempt.endpoint, beyond=1)
         self._repeats = self._tries_preferred = False
+        self._winner = None
         self.attempts.append(attempt)
         if self.need is Need.MOVE:
             self._tried.append(attempt.endpoint)
@@ -243,7 +263,10 @@ class Search:
         return sum(self._addresses().values())
 
     def _candidates(self) -> list[Endpoint]:
-        """Returns the endpoints with room for an attempt: the least busy first, then in turn."""
+        """Returns the endpoints with room for an attempt: the least busy first, then in turn.
+
+        Those that have stalled come at the end of each round.
+        """
         if self.need is Need.LOGIN:
             return [] if self.attempts else self._tried
         if self.need is Need.RETURN:
@@ -252,10 +275,15 @@ class Search:
         used = Counter(self._tried if is_move else self._occupied())
         turn = self._turn % len(addresses)
         endpoints = [*addresses][turn:] + [*addresses][:turn]
-        endpoints.sort(key=lambda it: used[it] / addresses[it])
-        if is_move or self._count_addresses() >= FEWEST_MEMBERS:
+        stalled = set(filter(self._has_stalled, endpoints))
+        usual = sum(max(addresses[it] - used[it], 0) for it in endpoints if it not in stalled)
+        is_round_ending = not is_move and self._failures_in_round >= usual
+        endpoints.sort(
+            key=lambda it: (used[it] / addresses[it], (it in stalled) != is_round_ending)
+        )
+        if is_move or not self.may_be_proxied():
             return [it for it in endpoints if used[it] < addresses[it]]
-        return endpoints if used.total() < _MOST_PROXIED_ATTEMPTS else []
+        return endpoints if used.total() < MOST_PROXIED_ATTEMPTS else []
 
     def _turn_to(self, endpoint: Endpoint, beyond: int) -> None:
         # The application may have replaced the list.

@@ -5,7 +5,6 @@ import os
 import random
 import socket
 from collections.abc import Callable
-from functools import partial
 from math import inf
 
 from . import _clock, _reap
@@ -40,7 +39,8 @@ class Session:
         self._calls, self._events, self._report = calls, events, report
         self._route, self._loop, settings = calls.route, calls.route.loop, calls.route.settings
         owner = settings.owner or f"{socket.gethostname()}:{os.getpid()}"
-        self._search = Search(self._route.addresses, random.Random().random, self._is_away)
+        route, chance = self._route, random.Random().random
+        self._search = Search(route.addresses, chance, self._is_away, route.has_stalled)
         self.machine = machine.Machine(settings, owner, self._search)
         self.usable_until = -inf
         self.owner = owner
@@ -135,6 +135,8 @@ class Session:
             case steps.Begin(attempt, first):
                 self.endpoint = attempt.endpoint
                 self._lines.send(attempt, first)
+            case steps.Check(attempt):
+                self._lines.check(attempt)
             case steps.Ready(attempt, lease):
                 self.endpoint = attempt.endpoint
                 self._lines.adopt(attempt)
@@ -143,9 +145,6 @@ class Session:
                 self._note_trouble(self.endpoint, "no response in time")
             case steps.Disconnect(attempt, error) if error:
                 self._note_trouble(attempt.endpoint, str(error))
-                connection = self._lines.connection(attempt)
-                if isinstance(error, errors.Silent) and connection:
-                    self._calls.loop.post(partial(self._calls.abandon, connection))
 
     def _note_miss(self, endpoint: Endpoint, error: str) -> None:
         # An attempt beside a stream that works is no trouble.
@@ -158,8 +157,7 @@ class Session:
             _reap.note(self.lease, lease, self._events)
         self.lease, self.trouble, address = lease, None, self.endpoint.address
         self._route.note_attached(True)
-        if self.endpoint in (endpoints := self._route.endpoints()):
-            self._calls.endpoint = endpoints.index(self.endpoint)
+        self._calls.links.preferred = self.endpoint
         text = f"session {lease:x} is attached at {address}"
         self._events.emit(logging.INFO, "connected", text, endpoint=address)
         self.changes.notify()

@@ -111,7 +111,7 @@ class Settings:
 
     @property
     def patience(self) -> float:
-        """How long one member may take, so that a call has time to try another."""
+        """How long a census waits for one member."""
         return max(0.4 * self.timeout, _LEAST_PATIENCE_SECONDS)
 
     def with_endpoints(self, endpoints: str | Sequence[str]) -> "Settings":

@@ -32,6 +32,8 @@ _BY_REASON: dict[str, type[HoldfastError]] = {
     Reason.TOO_MANY_REQUESTS.name: errors.Overloaded,
     Reason.NO_SPACE.name: errors.Passing,
     Reason.CLUSTER_VERSION.name: errors.Unsupported,
+    Reason.WRITE_FORGOTTEN.name: errors.Forgotten,
+    Reason.WRITE_OVERTAKEN.name: errors.Overtaken,
 }
 #: etcd's API has no reasons, so its errors are recognized by the ends of their texts.
 _BY_TEXT: dict[str, type[HoldfastError]] = {
@@ -75,6 +77,8 @@ def error(metadata: Mapping[str, str], has_member: bool = False) -> HoldfastErro
     if (code := metadata.get("grpc-status")) is None:
         http = metadata.get(":status", "")
         refusal = None if has_member else _BY_HTTP.get(http)
+        if http in ("404", "501"):
+            refusal = errors.UnknownMethod
         return (refusal or errors.Unavailable)(f"the response is not gRPC, but HTTP {http}")
     if code == _Code.OK:
         return None
@@ -90,7 +94,7 @@ def error(metadata: Mapping[str, str], has_member: bool = False) -> HoldfastErro
                 "a member is too old to run jobs once for this client: upgrade all members"
             )
         if has_member:
-            return errors.Unavailable(f"a proxy has no route to a member: {text}")
+            return errors.UnknownMethod(f"a proxy has no route to a member: {text}")
         return errors.Unsupported(f"the endpoint is not a member of Holdfast: {text}")
     by_text = next((kind for end, kind in _BY_TEXT.items() if text.endswith(end)), None)
     kind = _BY_REASON.get(metadata.get("holdfast-reason", "")) or by_text

@@ -5,7 +5,7 @@ from enum import Enum, auto
 from . import _messages as pb
 from ._errors import HoldfastError
 from ._search import Attempt
-from ._settings import Settings
+from ._settings import Endpoint, Settings
 from ._struct import Struct
 
 
@@ -74,6 +74,17 @@ class Failed(Struct):
     stays: bool = False
 
 
+class Heartbeat(Struct):
+    attempt: Attempt
+
+
+class Checked(Struct):
+    """Ends a `Check`, or reports that of the calls. With a `winner`, the member has stalled."""
+
+    attempt: Attempt
+    winner: Endpoint | None = None
+
+
 class Shutdown(Struct):
     """Ends all waits and holds, and revokes the lease after the last `Release`."""
 
@@ -103,6 +114,8 @@ Event = (
     | Found
     | Received
     | Failed
+    | Heartbeat
+    | Checked
     | Shutdown
     | Replaced
     | Reconfigure
@@ -118,6 +131,12 @@ class Dial(Struct):
 class Begin(Struct):
     attempt: Attempt
     first: pb.Open | pb.Attach
+
+
+class Check(Struct):
+    """The member of this attempt or stream is silent. `Checked` follows, unless that ends first."""
+
+    attempt: Attempt
 
 
 class Send(Struct):
@@ -155,4 +174,4 @@ class Resolve(Struct):
     error: HoldfastError | None = None
 
 
-Action = Dial | Begin | Send | Ready | Overdue | Disconnect | Confirm | Notify | Resolve
+Action = Dial | Begin | Check | Send | Ready | Overdue | Disconnect | Confirm | Notify | Resolve

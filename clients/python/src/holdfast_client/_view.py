@@ -152,7 +152,7 @@ class BaseView:
             mirror.raise_error()
             if not mirror.is_loaded():
                 what = f"the keys with the prefix {to_text(self._prefix)!r}"
-                why = mirror.trouble or mirror.engine.calls.trouble
+                why = mirror.trouble or mirror.engine.calls.links.trouble
                 raise errors.Unavailable(f"{what} were not loaded within {self._wait} s: {why}")
             self._first = self._client._scope(), mirror
         except BaseException:
