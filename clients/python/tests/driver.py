@@ -81,6 +81,8 @@ class Call:
             yield result
         except (Exception, asyncio.CancelledError) as error:
             name = next((name for kind, name in ERRORS.items() if isinstance(error, kind)), "other")
+            if isinstance(error, RuntimeError) and "not reentrant" in str(error):
+                name = "invalid"
             result.update(error=name, message=str(error) or name)
             if name == "other":
                 traceback.print_exc()
@@ -106,6 +108,17 @@ class Call:
             self.emit("stopped", token=guard.token, **shard)
         self.fail_if_asked(run.get("attempt", 0))
 
+    def encode(self, value: str) -> str | bytes:
+        return bytes.fromhex(value) if self.command.get("hex") else value
+
+    def decode(self, value: bytes | None) -> str | None:
+        if value is None:
+            return None
+        return value.hex() if self.command.get("hex") else value.decode()
+
+    def texts(self, values: Mapping[str, bytes | None]) -> dict[str, str | None]:
+        return {key: self.decode(value) for key, value in values.items()}
+
     def fail_if_asked(self, attempt: int) -> None:
         if self.command.get("fail") or attempt < self.command.get("fail_until", 0):
             raise RuntimeError("the work has failed")
@@ -115,7 +128,7 @@ class Call:
             self.emit("asked", by=ask.by, reason=ask.reason)
 
     def report_leader(self, leader: holdfast.Leader | None) -> None:
-        value, token = (leader.value.decode(), leader.token) if leader else (None, None)
+        value, token = (self.decode(leader.value), leader.token) if leader else (None, None)
         self.emit("leader", value=value, token=token)
 
     def abort(self) -> None:
@@ -126,7 +139,7 @@ class Call:
         shown = (
             {}
             if self.command.get("quiet")
-            else {"values": texts(update.values), "changes": texts(update.changes)}
+            else {"values": self.texts(update.values), "changes": self.texts(update.changes)}
         )
         self.emit(
             "update",
@@ -144,7 +157,7 @@ class Call:
         self.emit("loaded", copies=copies, seconds=time.thread_time() - began)
 
     def report_snapshot(self, it: holdfast.Snapshot) -> None:
-        values = None if self.command.get("quiet") else texts(it.values)
+        values = None if self.command.get("quiet") else self.texts(it.values)
         self.emit(
             "update", count=len(it.values), revision=it.revision, stale=it.stale, values=values
         )
@@ -229,7 +242,10 @@ class Driver:
             options["attempts"] = None
         return self.client.once(command["name"], command["run"], work, **options)
 
-    def simple_call(self, command: Command) -> Any:
+    def simple_call(self, call: Call) -> Any:
+        command = call.command.copy()
+        if command.get("hex") and "value" in command:
+            command["value"] = call.encode(command["value"])
         target = self.calls[command["hold"]].guard if "hold" in command else self.client
         names = ("name", "key", "expected", "value", "changes")
         arguments = [command[name] for name in names if name in command]
@@ -266,21 +282,21 @@ def drain(command: Command) -> dict[str, float]:
     return {"drain": command["drain"]} if "drain" in command else {}
 
 
-def value_result(command: Command, answer: Any) -> Result:
+def value_result(call: Call, answer: Any) -> Result:
+    command = call.command
     match command["do"]:
         case "get":
-            return {"value": None if answer is None else answer.decode()}
+            return {"value": call.decode(answer)}
         case "list":
-            return {"count": len(answer), "values": None if command.get("quiet") else texts(answer)}
+            return {
+                "count": len(answer),
+                "values": None if command.get("quiet") else call.texts(answer),
+            }
         case "queue":
             return {
                 kind: [it.owner for it in getattr(answer, kind)] for kind in ("holders", "waiters")
             }
     return {"result": answer}
-
-
-def texts(values: Mapping[str, bytes | None]) -> dict[str, str | None]:
-    return {key: None if value is None else value.decode() for key, value in values.items()}
 
 
 class Log(logging.Handler):
@@ -318,7 +334,8 @@ class Threads(Driver):
                 done = self.once(command, lambda attempt: self.work(call, attempt))
                 return {"ran": done.ran, "attempt": done.attempt}
             case "lead":
-                for term in call.cancelled_by(client.lead(command["name"], value=command["value"])):
+                value = call.encode(command["value"])
+                for term in call.cancelled_by(client.lead(command["name"], value=value)):
                     with term:
                         if self.work(call, term):
                             break
@@ -351,7 +368,7 @@ class Threads(Driver):
             case "close":
                 client.close(**drain(command))
             case _:
-                return value_result(command, self.simple_call(command))
+                return value_result(call, self.simple_call(call))
         return None
 
     def work(self, call: Call, guard: holdfast.Held) -> bool:
@@ -372,6 +389,8 @@ class Threads(Driver):
             if not call.is_released:
                 woken.wait()
             if guard.valid:
+                if "then_put" in call.command:
+                    guard.put(call.command["then_put"], "v")
                 if "then" in call.command:
                     self.client.lock(call.command["then"]).acquire().release()
                 if "then_once" in call.command:
@@ -422,7 +441,7 @@ class Asyncio(Driver):
                 done = await self.once(command, work)
                 return {"ran": done.ran, "attempt": done.attempt}
             case "lead":
-                await client.lead(command["name"], work, value=command["value"])
+                await client.lead(command["name"], work, value=call.encode(command["value"]))
             case "shards":
                 name, count, member = command["name"], command["count"], command["member"]
                 await client.shards(name, work, count=count, member=member)
@@ -453,7 +472,7 @@ class Asyncio(Driver):
             case "close":
                 await client.close(**drain(command))
             case _:
-                return value_result(command, await self.simple_call(command))
+                return value_result(call, await self.simple_call(call))
         return None
 
     async def work(self, call: Call, guard: aio.Held) -> None:
@@ -466,6 +485,8 @@ class Asyncio(Driver):
             try:
                 if not call.is_released:
                     await released.wait()
+                if "then_put" in call.command:
+                    await guard.put(call.command["then_put"], "v")
                 if "then" in call.command:
                     (await self.client.lock(call.command["then"]).acquire()).release()
                 if name := call.command.get("then_once"):

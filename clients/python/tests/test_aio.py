@@ -4,13 +4,14 @@ import asyncio
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from unittest import mock
 
 import pytest
 from conftest import PATIENCE, Member
 
 import holdfast_client as holdfast
+from holdfast_client import _holds, aio
 from holdfast_client import _messages as pb
-from holdfast_client import aio
 
 
 def connected(test: Callable[[Member, aio.Client], Awaitable[None]]) -> Callable[[Member], None]:
@@ -179,6 +180,33 @@ async def test_lead_campaigns_again_only_after_its_own_loss(member: Member, hf: 
     assert await hf.lead("e", work) == 2
     with pytest.raises(holdfast.LockLost, match="another"):
         await hf.lead("e", work)
+
+
+@connected
+async def test_lead_outlasts_an_outage_but_no_other_error(member: Member, hf: aio.Client) -> None:
+    async def work(term: aio.Held) -> None:
+        others = [KeyError()] * (term.token > 1)
+        raise ExceptionGroup("of a task group", [holdfast.Unavailable("no quorum"), *others])
+
+    with pytest.raises(ExceptionGroup) as raised:
+        await hf.lead("e", work)
+    assert len(raised.value.exceptions) == 2
+
+
+@connected
+async def test_the_block_of_a_try_awaits_its_release(member: Member, hf: aio.Client) -> None:
+    async def work() -> None:
+        async with hf.lock("a", wait=0):
+            pass
+
+    member.answers_leaves = False
+    with mock.patch.object(_holds, "_TRY_RELEASE_SECONDS", PATIENCE):
+        task = asyncio.create_task(work())
+        leave = await asyncio.to_thread(member.expect, pb.Leave)
+        assert await hf.lock("busy").try_acquire() is None
+        assert not task.done()
+        member.send(pb.Left(leave.id))
+        await task
 
 
 @connected

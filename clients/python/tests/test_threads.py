@@ -21,6 +21,7 @@ import pytest
 from conftest import PATIENCE, Member
 
 import holdfast_client as holdfast
+from holdfast_client import _holds
 from holdfast_client import _messages as pb
 
 
@@ -110,6 +111,42 @@ def test_break_resigns(member: Member, hf: holdfast.Client) -> None:
         assert term.valid
         break
     assert member.expect(pb.Leave).id == term.token
+
+
+def test_loops_outlast_an_outage_that_ends_their_work(hf: holdfast.Client) -> None:
+    failures: list[Exception] = []
+
+    def work(guard: holdfast.Held) -> None:
+        if failures:
+            raise KeyError
+        failures.append(ValueError("of the application"))
+        raise failures[0] from holdfast.OutcomeUnknown("no quorum")
+
+    with pytest.raises(KeyError):
+        for term in hf.lead("e"):
+            with term:
+                work(term)
+    failures.clear()
+    with pytest.raises(KeyError):
+        hf.shards("g", count=1, member="me").run(work)
+
+
+def test_only_a_try_awaits_its_release(
+    member: Member, hf: holdfast.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_holds, "_TRY_RELEASE_SECONDS", PATIENCE)
+    member.answers_leaves = False
+    hf.lock("a").acquire().release()
+    member.expect(pb.Leave)
+    with ThreadPoolExecutor() as pool:
+        release = pool.submit(hf.lock("a", wait=0).acquire().release)
+        leave = member.expect(pb.Leave)
+        assert hf.lock("busy").try_acquire() is None
+        assert not release.done()
+        member.send(pb.Left(leave.id))
+        release.result()
+    monkeypatch.setattr(_holds, "_TRY_RELEASE_SECONDS", 0.01)
+    hf.lock("a", wait=0).acquire().release()
 
 
 def test_close_keeps_the_lock_of_another_thread(member: Member, hf: holdfast.Client) -> None:

@@ -18,7 +18,7 @@ from . import _machine as machine
 from ._base import BaseClient, BaseLock, candidacy, namer
 from ._blocks import Blocks
 from ._engine import Job, Pending
-from ._errors import Busy, Cancelled, Closed, HoldfastError, LockLost, StillHeld
+from ._errors import Busy, Cancelled, Closed, LockLost, StillHeld
 from ._groups import MOST_SHARDS, RESTART_SECONDS, BaseGroup, Membership, Sharing
 from ._holds import SHARED, Ask, Guard, KeyJobs, Spec, Ticket
 from ._jobs import Leader, Queue
@@ -39,8 +39,9 @@ _IMPORTING_PID = os.getpid()
 class _Keys(KeyJobs):
     """Keys in Holdfast. A guard's calls take effect only while it holds, or raise `StaleToken`.
 
-    The holder of a read lock or a semaphore passes too. A write is never repeated: after
-    `OutcomeUnknown`, or an interruption of the caller, it may still apply.
+    The holder of a read lock or a semaphore passes too. The client repeats a call through a
+    failure of a member, and the cluster applies a write at most once. After `OutcomeUnknown`, or an
+    interruption of the caller, it may have applied.
     """
 
     def get(self, key: str | bytes) -> bytes | None:
@@ -128,15 +129,17 @@ class Held(Guard, _Keys):
     def _release(self) -> bool:
         was_lost = super()._release()
         is_child = os.getpid() != _IMPORTING_PID or multiprocessing.parent_process() is not None
-        if is_child and not self._ticket.engine.is_inherited():
-            # Such a process often ends without exit handlers, which would leave the lock held.
-            with suppress(HoldfastError):
-                _take(self._await_release(machine.CLOSE_SECONDS))
+        # Such a process often ends without exit handlers, which would leave the lock held.
+        _take(self._linger(machine.CLOSE_SECONDS if is_child else 0))
         return was_lost
 
 
 class Term(Held):
-    """One period of leadership. Its `with` block swallows the `LockLost` of its own end."""
+    """One period of leadership. Its `with` block swallows the `LockLost` of its own end.
+
+    It also swallows and logs `Unavailable`, so that the loop outlasts an outage. Both may be the
+    `__cause__` of another error.
+    """
 
     def __exit__(  # type: ignore[override]
         self,
@@ -144,8 +147,12 @@ class Term(Held):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
-        self._release()
-        return self._ticket.only_reports_end(error)
+        try:
+            if is_outage := self._ticket.outlasts(error):
+                self.sleep(RESTART_SECONDS)
+        finally:
+            self._release()
+        return is_outage or self._ticket.only_reports_end(error)
 
 
 class Shard(Term):
@@ -381,8 +388,8 @@ class Shards(_Cancellable):
         """Runs `work` on a thread for each shard of this member, until `cancel()`.
 
         The work must return when its guard is no longer valid; only then can the shard move.
-        Work that returns earlier runs again after a second. An exception of the work stops all
-        shards, and is raised here. This returns only after all work has.
+        Work that returns earlier, or fails with or from `Unavailable`, runs again after a second.
+        Any other exception stops all shards, and is raised here once all work has returned.
         """
         membership = Membership(self._client._engine(), self._group, self._member, self._count)
         sharing = Sharing(membership)
@@ -575,8 +582,9 @@ class Client(BaseClient[Lock], _Keys):
                     while term.sleep(1):
                         schedule(term.token)
 
-        A term ends when it is lost or another client asks for it. Each round of the loop resigns
-        and campaigns again; `break` only resigns. `value` is what observers see.
+        A term ends when it is lost, another client asks for it, or its block fails with or from
+        `Unavailable`. Each round of the loop resigns and campaigns again; `break` only resigns.
+        `value` is what observers see.
         """
         return Campaign(self, candidacy(name, value))
 

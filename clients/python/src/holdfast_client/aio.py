@@ -57,8 +57,9 @@ _LEAST_GRACE_SECONDS = 0.1
 class _Keys(KeyJobs):
     """Keys in Holdfast. A guard's calls take effect only while it holds, or raise `StaleToken`.
 
-    The holder of a read lock or a semaphore passes too. A write is never repeated: after
-    `OutcomeUnknown`, or an interruption of the caller, it may still apply.
+    The holder of a read lock or a semaphore passes too. The client repeats a call through a
+    failure of a member, and the cluster applies a write at most once. After `OutcomeUnknown`, or an
+    interruption of the caller, it may have applied.
     """
 
     async def get(self, key: str | bytes) -> bytes | None:
@@ -93,7 +94,8 @@ class Held(Guard, _Keys):
     When the hold ends, the task in its `async with` block is cancelled, and again after each
     `grace` for which it continues. The lock is released when the block is left, which then raises
     `LockLost`. Another exception, or a cancellation from elsewhere such as `asyncio.timeout`, takes
-    precedence. Entering and leaving do not suspend.
+    precedence. Entering does not suspend. Leaving does only for a lock that was taken by a try,
+    whose release it awaits for at most 3 s.
     """
 
     #: The task in the block, its `cancelling()` at the start, and how often we have cancelled it.
@@ -134,6 +136,8 @@ class Held(Guard, _Keys):
         while task and self._cancellations:
             self._cancellations -= 1
             is_ours = self._is_own_cancellation(error, others=task.uncancel())
+        if not isinstance(error, GeneratorExit):
+            await _take(self._linger())
         if (was_lost and error is None) or is_ours:
             self._ticket.raise_error()
 
@@ -481,8 +485,8 @@ class Client(BaseClient[Lock], _Keys):
         """Campaigns in an election, and runs `work` in each term that this process wins.
 
         When a term is lost or another client asks for it, the work is cancelled, and this
-        campaigns again. When the work returns or fails within its term, this resigns and passes
-        the result on. `value` is what observers see.
+        campaigns again. So it does if the work fails with or from `Unavailable`. After any other
+        end of the work, this resigns and passes the result on. `value` is what observers see.
         """
         request = candidacy(name, value)
         while True:
@@ -532,8 +536,8 @@ class Client(BaseClient[Lock], _Keys):
         """Divides the shards 0 to `count` - 1 among the living members of a group, until cancelled.
 
         `work` runs in a task for each shard of this member, and is cancelled when the shard
-        moves. Work that returns earlier runs again after a second. An exception of the work stops
-        all shards, and is raised here; several are raised as a group.
+        moves. Work that returns earlier, or fails with or from `Unavailable`, runs again after a
+        second. Any other exception stops all shards, and is raised here; several are a group.
 
         A shard has one owner at a time, and few move when a member comes or goes. All members must
         pass the same `count`. With a stable `member`, a restarted process gets its shards.
@@ -665,14 +669,20 @@ async def _acquire(client: Client, request: Spec) -> Held:
 
 
 async def _serve(held: Held, work: Callable[[], Awaitable[T]]) -> list[T]:
-    """Runs `work` under a hold. Returns its result in a list, which is empty after a loss."""
+    """Runs `work` under a hold. Returns its result in a list, or none after a loss or an outage."""
+    ticket = held._ticket
     try:
         async with held:
-            return [await work()]
+            try:
+                return [await work()]
+            except Exception as error:
+                if not ticket.outlasts(error):
+                    raise
+            await _wait(ticket.changes, ticket.has_ended, RESTART_SECONDS)
     except Exception as error:
-        if not held._ticket.only_reports_end(error):
+        if not ticket.only_reports_end(error):
             raise
-        return []
+    return []
 
 
 async def _take(steps: Steps) -> None:
