@@ -19,12 +19,22 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 from cluster import DEFAULT_TIMEOUTS
-from drivers import COMMANDS
 from inbox import eventually, now, patience
 from machines import WAIT, Call, Command, Library, Machine, Request
-from workload import access, choices, endpoints, finish, like_users, repeat, report, span, stop
+from workload import (
+    CLIENTS,
+    access,
+    choices,
+    endpoints,
+    finish,
+    like_users,
+    repeat,
+    report,
+    span,
+    stop,
+)
 
-KINDS = [*COMMANDS, "command"]
+KINDS = [*CLIENTS, "command"]
 LOGINS = {login.split(":")[0]: login for login in access.pop("LOGINS").split(",")}
 
 # Seconds. All callers of a job compute the same id in each period.

@@ -29,10 +29,19 @@ COMMANDS = {
     "node": [str(TARGET / "clients/node-driver")],
     "java": [str(TARGET / "clients/java-driver")],
 }
-_CHOSEN = os.environ.get("HOLDFAST_CLIENTS", ",".join(COMMANDS)).split(",")
-# These use the HTTP routes instead of a session. thin.py gives them their tests.
-THIN_CLIENTS = [it for it in _CHOSEN if it in ("node", "java")]
-CLIENTS = [it for it in _CHOSEN if it not in THIN_CLIENTS]
+# These have their sessions through `Channels`, and make all calls in JSON.
+HTTP_CLIENTS = ("node", "java")
+# These still poll for each lock. They run only if they are named.
+NOT_YET = [
+    "node",
+    # One entry on each side of this line.
+    "java",
+]
+_DEFAULT = ",".join(it for it in COMMANDS if it not in NOT_YET)
+CLIENTS = os.environ.get("HOLDFAST_CLIENTS", _DEFAULT).split(",")
+THIN_CLIENTS = [it for it in CLIENTS if it in HTTP_CLIENTS]
+# Without TLS, Java uses HTTP/1.1, and so a socket for each call that is under way.
+MULTIPLEXING_CLIENTS = [it for it in CLIENTS if it != "java"]
 LANGUAGES = sorted({"python" if it in ("threads", "asyncio") else it for it in CLIENTS})
 
 # The defaults are too short for a busy machine.

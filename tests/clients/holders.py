@@ -1,8 +1,8 @@
 """The workload `holders` of tests/faults. workload.py describes its arguments and reports.
 
 At each member, each library and `holdfast lock` keeps a lock for the whole run, with its default
-settings, except that thin clients get the TTL of the others. The libraries also take further locks,
-as busy programs do. A holder that loses its lock reports that, and takes it again.
+settings. The libraries also take further locks, as busy programs do. A holder that loses its lock
+reports that, and takes it again.
 """
 
 import subprocess
@@ -10,16 +10,14 @@ from collections.abc import Callable
 from functools import partial
 
 from cluster import DEFAULT_TIMEOUTS
-from drivers import CLIENTS, LISTED_ORDER, PROGRAM, THIN_CLIENTS, Driver, environment, lock
+from drivers import LISTED_ORDER, PROGRAM, Driver, environment, lock
 from inbox import now
-from workload import access, choices, endpoints, like_users, run, stop, tenures, work_under
+from workload import CLIENTS, access, choices, endpoints, like_users, run, stop, tenures, work_under
 
 # Seconds.
 POLL_INTERVAL = 0.25
 LONGEST_PAUSE = 0.6
 WAIT = 10
-# With their default, a lease would outlast most runs without any renewal.
-THIN_TTL = 10
 
 
 class LibraryHolder:
@@ -79,24 +77,23 @@ def take_further_lock(driver: Driver) -> None:
     stop.wait(choices.uniform(0, LONGEST_PAUSE))
 
 
-def hold_through(routes: list[str], clients: list[str] = CLIENTS) -> None:
+def hold_through(routes: list[str]) -> None:
     """Runs a holder of each kind with each of these lists of endpoints."""
     tasks: list[Callable[[], None]] = []
     for number, route in enumerate(routes):
         # Each member must have holders of each kind.
         variables = access | DEFAULT_TIMEOUTS | LISTED_ORDER | {"ETCDCTL_ENDPOINTS": route}
-        drivers = [Driver(client, variables) for client in clients]
+        drivers = [Driver(client, variables) for client in CLIENTS]
         tasks.append(CommandHolder(variables, like_users(f"app/kept/command-{number}")).keep)
         for driver in drivers:
-            ttl = {"ttl": THIN_TTL} if driver.client in THIN_CLIENTS else {}
-            driver.run("connect", owner=like_users(driver.client), **ttl)
+            driver.run("connect", owner=like_users(driver.client))
             tasks.append(
                 LibraryHolder(driver, like_users(f"app/kept/{driver.client}-{number}")).keep
             )
             tasks.append(partial(take_further_lock, driver))
-    run(tasks, kinds=len(clients), names=len(endpoints))
+    run(tasks, kinds=len(CLIENTS), names=len(endpoints))
 
 
 if __name__ == "__main__":
     orders = [",".join(endpoints[it:] + endpoints[:it]) for it in range(len(endpoints))]
-    hold_through(orders, CLIENTS + THIN_CLIENTS)
+    hold_through(orders)

@@ -19,6 +19,7 @@ def _classes() -> dict[str, Any]:
         protoc = [sys.executable, "-m", "grpc_tools.protoc", "--proto_path=.", "--include_imports"]
         files = [
             "holdfast/v1/accounts.proto",
+            "holdfast/v1/channels.proto",
             "holdfast/v1/jobs.proto",
             "holdfast/v1/keys.proto",
             "holdfast/v1/locks.proto",
@@ -36,6 +37,12 @@ def _classes() -> dict[str, Any]:
 
 def holdfast(name: str) -> Any:
     return _classes()[f"holdfast.v1.{name}"]
+
+
+def method(name: str) -> tuple[Any, Any]:
+    """The classes of the request and the response of `SERVICE/METHOD`."""
+    found = holdfast("Header").DESCRIPTOR.file.pool.FindMethodByName(name.replace("/", "."))
+    return _classes()[found.input_type.full_name], _classes()[found.output_type.full_name]
 
 
 def etcd(name: str) -> Any:

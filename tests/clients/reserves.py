@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from drivers import CLIENTS as SESSION_CLIENTS
-from drivers import PROGRAM, THIN_CLIENTS, Driver, environment
+from drivers import PROGRAM, Driver, environment
 from inbox import now
 from workload import (
+    CLIENTS,
     WORK_SECONDS,
     access,
     choices,
@@ -33,7 +33,6 @@ from workload import (
     span,
 )
 
-CLIENTS = SESSION_CLIENTS + THIN_CLIENTS
 KINDS = [*CLIENTS, "command"]
 NAMES = 10
 LEAST_IDS = 300

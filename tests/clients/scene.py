@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from drivers import COMMANDS, Call, Driver, Want, lock
-from inbox import PATIENCE, eventually, now, patience
+from drivers import COMMANDS, HTTP_CLIENTS, Call, Driver, Want, lock
+from inbox import PATIENCE, Inbox, eventually, now, patience
 from scripted import ENDPOINTS, MARKER, NO_LEADER, Server, Status, Stream
 
 TTL = 600
@@ -40,7 +40,7 @@ class Scene:
     def __init__(self, client: str, defect: str = "", endpoints: int = ENDPOINTS) -> None:
         self.client = client
         self.defect = defect
-        self.server = Server(endpoints)
+        self.server = Server(endpoints, speaks_json=client in HTTP_CLIENTS)
         # Further variables for the client.
         self.variables: dict[str, str] = {}
         # The beginning of a command that runs it.
@@ -114,6 +114,10 @@ class Scene:
         """The latest jump must have made an answer late. Real time alone would take longer."""
         with patience(NOTICE):
             eventually("the answer is late", lambda: not self.driver.result("status"))
+
+    def approaches(self) -> Inbox[int]:
+        """The endpoints that a session has asked to accept it, before it leaves its stream."""
+        return self.server.probes if self.client in HTTP_CLIENTS else self.server.session_calls
 
     def strand(self) -> None:
         """Lets all further attempts fail to connect, so that a late stream stays."""

@@ -9,8 +9,10 @@ import itertools
 import queue
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,6 +20,8 @@ from typing import Any, NamedTuple
 import grpc
 from google.protobuf.text_format import MessageToString
 
+from gateway import Gateway, Methods
+from http_server import HttpServer
 from inbox import Inbox, now
 from messages import etcd, holdfast
 
@@ -25,11 +29,12 @@ MARKER = "marker"
 HOLDER = "the-holder"
 ENDPOINTS = 2
 MAX_CALLS = 64
+KEY_METHODS = ("Range", "Put", "DeleteRange", "Txn")
 # Seconds.
 HEARTBEAT = 1
 WRITER_TTL = 60
 # On a busy machine, the probe of an unused member must not overtake that of the client's own.
-UNUSED_MEMBER_DELAY = 2
+UNUSED_MEMBER_DELAY = 0.7
 FINAL = ("holdfast-write-final", "1")
 
 
@@ -168,7 +173,7 @@ class KeyCall:
 class Server:
     """Several endpoints of one imagined cluster."""
 
-    def __init__(self, endpoints: int = ENDPOINTS) -> None:
+    def __init__(self, endpoints: int = ENDPOINTS, *, speaks_json: bool = False) -> None:
         # Sessions that name another one are refused.
         self.cluster = "1-1"
         self.renews = True
@@ -211,47 +216,53 @@ class Server:
         self.login_calls: list[grpc.ServicerContext] = []
         self.login_peers: list[str] = []
         self.violations: list[str] = []
-        self.endpoints = ["http://127.0.0.1:0"] * endpoints
         self._leases = itertools.count(0x7000_0000_0000_0001)
         self._ttl_of: dict[int, int] = {}
         self._endpoint_of_keys: int | None = None
         self._attaches: dict[tuple[int, int], Stream] = {}
         # The connections that may carry a password.
         self._confirmed_peers: set[str] = set()
-        self._servers = [self._listen(endpoint) for endpoint in range(endpoints)]
-
-    def _listen(self, endpoint: int) -> grpc.Server:
-        unary, stream = grpc.unary_unary_rpc_method_handler, grpc.stream_stream_rpc_method_handler
-        services = {
-            "holdfast.v1.Locks": {
-                "Session": stream(partial(self._session, endpoint)),
-                "Get": unary(self._get),
-            },
-            "holdfast.v1.Jobs": {
-                method: unary(partial(self._job_call, endpoint, method))
-                for method in ("Begin", "Finish")
-            },
-            "holdfast.v1.Keys": {"OpenWriter": unary(self._open_writer)},
-            "holdfast.v1.Losses": {"Report": unary(partial(self._report, endpoint))},
-            "etcdserverpb.Auth": {"Authenticate": unary(self._authenticate)},
-            "etcdserverpb.KV": {
-                method: unary(partial(self._key_call, endpoint, method))
-                for method in ("Range", "Put", "DeleteRange", "Txn")
-            },
-            "etcdserverpb.Lease": {"LeaseRevoke": unary(self._revoke)},
-        }
+        self._gateway = Gateway(lambda: self.cluster, self.violations)
+        self._servers = ExitStack()
         # Loaded now, so that no answer waits for protoc.
         holdfast("SessionRequest")
+        listen = self._listen_for_json if speaks_json else self._listen_for_grpc
+        self.endpoints = [f"http://127.0.0.1:{listen(it)}" for it in range(endpoints)]
+
+    def _methods(self, endpoint: int) -> Methods:
+        jobs, keys = partial(self._job_call, endpoint), partial(self._key_call, endpoint)
+        return {
+            "holdfast.v1.Locks/Session": partial(self._session, endpoint),
+            "holdfast.v1.Locks/Get": self._get,
+            "holdfast.v1.Keys/OpenWriter": self._open_writer,
+            "holdfast.v1.Losses/Report": partial(self._report, endpoint),
+            "etcdserverpb.Auth/Authenticate": self._authenticate,
+            "etcdserverpb.Lease/LeaseRevoke": self._revoke,
+            **{f"holdfast.v1.Jobs/{it}": partial(jobs, it) for it in ("Begin", "Finish")},
+            **{f"etcdserverpb.KV/{it}": partial(keys, it) for it in KEY_METHODS},
+        }
+
+    def _listen_for_json(self, endpoint: int) -> int:
+        server = HttpServer(partial(self._gateway.handle, endpoint, self._methods(endpoint)))
+        self._servers.callback(server.close)
+        return int(server.port)
+
+    def _listen_for_grpc(self, endpoint: int) -> int:
+        unary, stream = grpc.unary_unary_rpc_method_handler, grpc.stream_stream_rpc_method_handler
+        services: dict[str, dict[str, Any]] = defaultdict(dict)
+        for name, handler in self._methods(endpoint).items():
+            service, method = name.split("/")
+            services[service][method] = (stream if method == "Session" else unary)(handler)
         server = grpc.server(
             ThreadPoolExecutor(MAX_CALLS),
             handlers=[grpc.method_handlers_generic_handler(*it) for it in services.items()],
             # The real server does not limit HTTP/2 pings, and shares no port.
             options=[("grpc.http2.max_ping_strikes", 0), ("grpc.so_reuseport", 0)],
         )
-        port = server.add_insecure_port(self.endpoints[endpoint].removeprefix("http://"))
-        self.endpoints[endpoint] = f"http://127.0.0.1:{port}"
+        port = server.add_insecure_port("127.0.0.1:0")
         server.start()
-        return server
+        self._servers.callback(lambda: server.stop(None).wait())
+        return port
 
     def _answer_all(self) -> None:
         self.accepts_sessions.set()
@@ -261,8 +272,7 @@ class Server:
 
     def stop(self) -> None:
         self._answer_all()
-        for server in self._servers:
-            server.stop(None).wait()
+        self._servers.close()
 
     def accept(self, kind: str) -> Stream:
         """The next stream that is no racer, which must begin with `open` or `attach`."""
@@ -339,6 +349,7 @@ class Server:
             self.violations.append("a probe has a token")
         self.probes.put(endpoint)
         if not self.stalled and not self._is_used(endpoint):
+            self.accepts_sessions.wait()
             time.sleep(UNUSED_MEMBER_DELAY)
         while endpoint in self.stalled and context.is_active():
             time.sleep(0.05)

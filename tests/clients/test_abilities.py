@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster import Cluster
+from cluster import LONG_TTL, Cluster
 from drivers import CLIENTS, Call, Driver, lock, read, semaphore
 
 pytestmark = pytest.mark.xdist_group("abilities")
@@ -207,8 +207,7 @@ def test_messages_escape_names_owners_and_reasons(cluster: Cluster, client: str)
     raw = "\n\x1b[2J\u202e"
     name = f"{client}{raw}"
     driver = cluster.launch(client)
-    # With this TTL, a thin client soon notices the loss.
-    driver.run("connect", ttl=12, owner=f"owner{raw}")
+    driver.run("connect", ttl=LONG_TTL, owner=f"owner{raw}")
     job = driver.start("once", name=name, run="1\u202e", attempts=1, fail=True, detail=raw)
     job.granted()
     job.release().fails("other")

@@ -18,9 +18,11 @@ from pathlib import Path
 import pytest
 
 from cluster import Cluster
-from drivers import CLIENTS, ROOT, THIN_CLIENTS
+from drivers import CLIENTS, ROOT, TARGET
 from inbox import PATIENCE, eventually
+from installations import JAVA_FLAGS
 from test_manual import example, go_module
+from test_node import NODE, TOOLS
 
 INSTANCES = 3
 
@@ -71,6 +73,28 @@ func work(_ context.Context, id string) error {
     return nil
 }
 """
+JAVA_JOBS = """
+class Jobs {
+  static int last;
+  static String nextJob() { return String.valueOf(++last); }
+  static void work(String id) throws InterruptedException {
+    System.out.println("begun " + id);
+    Thread.sleep(500);
+    System.out.println("ended " + id);
+  }
+}
+"""
+NODE_JOBS = """
+let last = 0;
+const nextJob = () => String(++last);
+async function work(id) {
+  console.log("begun", id);
+  await new Promise((done) => setTimeout(done, 500));
+  console.log("ended", id);
+}
+"""
+# The JVM ends with 128 plus the number of SIGTERM.
+JAVA_EXIT_CODE = 143
 
 
 def python(jobs: str) -> Callable[[str, Path], Command]:
@@ -91,12 +115,31 @@ def go(code: str, folder: Path) -> Command:
     return [folder / "service"]
 
 
+def java(code: str, folder: Path) -> Command:
+    (source := folder / "Service.java").write_text(code + JAVA_JOBS)
+    path = ("--class-path", f"{TARGET}/clients/java/driver:{folder}")
+    subprocess.run(["javac", *(f"-J{it}" for it in JAVA_FLAGS), *path, source], check=True)
+    return ["java", *JAVA_FLAGS, *path, "Service"]
+
+
+def node(code: str, folder: Path) -> Command:
+    (folder / "node_modules").mkdir()
+    (folder / "node_modules/holdfast-client").symlink_to(TOOLS / "package")
+    (source := folder / "service.mjs").write_text(NODE_JOBS + code)
+    return [NODE, source]
+
+
+JAVA_ABRUPT_CLOSE = "() -> hf.closeAfter(java.time.Duration.ZERO)"
 GUIDES = {
     "threads": Guide("python/shutdown.py", python(THREADS_JOBS), ".close()", ".close(drain=0)"),
     "asyncio": Guide(
         "python/shutdown_asyncio.py", python(ASYNCIO_JOBS), ".close()", ".close(drain=0)"
     ),
     "go": Guide("go/shutdown/main.go", go, ".Close()", ".CloseAfter(0)"),
+    "java": Guide(
+        "java/Service.java", java, "hf::close", JAVA_ABRUPT_CLOSE, exit_code=JAVA_EXIT_CODE
+    ),
+    "node": Guide("node/shutdown.mjs", node, ".close()", ".close({ drainMs: 0 })"),
 }
 
 
@@ -148,7 +191,7 @@ def deploy(cluster: Cluster, folder: Path, guide: Guide, code: str) -> list[str]
     return [job for job, count in Counter(begun()).items() if count > 1]
 
 
-@pytest.fixture(params=[it for it in (*CLIENTS, *THIN_CLIENTS) if it in GUIDES])
+@pytest.fixture(params=[it for it in CLIENTS if it in GUIDES])
 def guide(request: pytest.FixtureRequest) -> Guide:
     return GUIDES[request.param]
 

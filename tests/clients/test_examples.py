@@ -12,7 +12,12 @@ from cluster import Cluster
 from drivers import GO_PROGRAMS, LANGUAGES, ROOT, RUST_PROGRAMS, environment
 from inbox import PATIENCE, in_some_round
 
-pytestmark = [pytest.mark.xdist_group("examples"), pytest.mark.parametrize("language", LANGUAGES)]
+# test_java.py and test_node.py run the examples of their guides.
+WITH_RECIPES = [it for it in LANGUAGES if it in ("go", "python", "rust")]
+pytestmark = [
+    pytest.mark.xdist_group("examples"),
+    pytest.mark.parametrize("language", WITH_RECIPES),
+]
 
 COPIES = 2
 

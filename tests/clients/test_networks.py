@@ -20,7 +20,7 @@ from cluster import (
     await_listener,
     free_port,
 )
-from drivers import CLIENTS, COMMANDS, PROGRAM, Driver, lock
+from drivers import CLIENTS, COMMANDS, MULTIPLEXING_CLIENTS, PROGRAM, Driver, lock
 from inbox import eventually
 from scene import Scene
 from test_command_safety import await_output, grant_lease
@@ -310,7 +310,7 @@ def test_a_self_signed_certificate_is_accepted(single: Cluster, tmp_path: Path, 
 
 
 def test_a_burst_of_first_calls_shares_one_connection(single: Cluster) -> None:
-    for client in CLIENTS:
+    for client in MULTIPLEXING_CLIENTS:
         (proxy,) = single.proxies()
         held = single.connect(client, [proxy]).hold(lock(client))
         before = len(proxy.accepted)

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from cluster import Cluster, free_port
-from drivers import LANGUAGES, ROOT, TARGET, THIN_CLIENTS
+from drivers import LANGUAGES, ROOT, TARGET
 from postgres import postgres, query
 from test_examples import COPIES, command_of, numbers_printed, run
 
@@ -58,7 +58,7 @@ def build(language: str, folder: Path) -> list[str]:
     return command_of(language, "postgres_fence")
 
 
-@pytest.mark.parametrize("language", [*LANGUAGES, *THIN_CLIENTS])
+@pytest.mark.parametrize("language", LANGUAGES)
 def test_it_ends_a_paused_transaction_and_is_refused_after_a_later_holder(
     variables: dict[str, str], language: str, tmp_path: Path
 ) -> None:

@@ -20,7 +20,7 @@ import pytest
 
 from bank import Bank
 from cluster import Cluster
-from drivers import LANGUAGES, THIN_CLIENTS
+from drivers import LANGUAGES
 from inbox import PATIENCE, eventually
 from installations import TODAY, Installation
 from postgres import postgres, query
@@ -103,7 +103,7 @@ PROGRAMS = [
 
 
 def cases() -> Iterator[Any]:
-    languages = ["shell", *LANGUAGES, *THIN_CLIENTS]
+    languages = ["shell", *LANGUAGES]
     for release in (TODAY, LATEST):
         marks = [pytest.mark.xdist_group(f"programs-{release}")]
         if release != TODAY:

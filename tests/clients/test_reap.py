@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from cluster import Cluster, RecommendedCluster
-from drivers import CLIENTS, COMMANDS, PROGRAM, THIN_CLIENTS, Driver, lock
+from drivers import CLIENTS, COMMANDS, PROGRAM, Driver, lock
 from inbox import eventually
 
 pytestmark = [pytest.mark.quick, pytest.mark.xdist_group("reap")]
-each_library = pytest.mark.parametrize("library", CLIENTS + THIN_CLIENTS)
+each_library = pytest.mark.parametrize("library", CLIENTS)
 
 # Seconds. Only `reap` can free such a lock within a test.
 TTL = 3600
@@ -59,7 +59,7 @@ def test_a_standby_follows_a_killed_leader(secure: Cluster, library: str, tmp_pa
     for _ in range(3):
         first.hold(lock(f"{name}-brief")).release().succeeds()
     first.start("once", name=f"{name}-job", run="1").granted()
-    assert len(notes(tmp_path)) == (2 if library in THIN_CLIENTS else 1)
+    assert len(notes(tmp_path)) == 1
     standby = connect(secure, library, *reap)
     term = standby.start("lead", name=name, value="second")
     attempt = standby.start("once", name=f"{name}-job", run="1")

@@ -51,11 +51,6 @@ class StrayBehindBalancer:
         """As a health check does during an election. Afterwards both get connections."""
         self.balancer.balance(self.stray)
         began = now()
-        for held in self.holders:
-            # A thin client would connect only for its next renewal. Until then, the waiters
-            # would see only the stray, which looks like a restore after 8 s.
-            if held.driver.client in ("java", "node"):
-                held.guard("get", key="k")
         for call in self.holders + self.waiters:
             call.driver.log.next("stray_endpoint")
         self.check_until(began + ELECTION_SECONDS)

@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from cluster import Cluster
-from drivers import CLIENTS, LISTED_ORDER, PROGRAM, Driver, lock
+from drivers import LISTED_ORDER, MULTIPLEXING_CLIENTS, PROGRAM, Driver, lock
 from inbox import eventually
 from scene import PASSWORD, Scene
 from scripted import UNAUTHENTICATED, Status
@@ -73,7 +73,7 @@ def test_a_client_that_is_asked_to_move_works_until_a_member_accepts(scene: Scen
     scene.connect()
     scene.server.accepts_sessions.clear()
     scene.stream.send("move", stopping=True)
-    scene.server.session_calls.take("an attempt", lambda it: it != scene.stream.endpoint)
+    scene.approaches().take("an attempt", lambda it: it != scene.stream.endpoint)
     scene.hold("a", token=5)
     assert scene.driver.result("status")
 
@@ -141,7 +141,7 @@ def test_a_proxy_without_a_route_ends_no_loop_or_read(scene: Scene) -> None:
 
 
 def test_a_session_uses_a_connection_of_the_census(single: Cluster) -> None:
-    for client in CLIENTS:
+    for client in MULTIPLEXING_CLIENTS:
         proxies = [single.proxy(single.endpoints[0]) for _ in range(3)]
         single.connect(client, proxies, timeout=200).hold(lock(client))
         assert [len(proxy.accepted) for proxy in proxies] == [1, 1, 1], client

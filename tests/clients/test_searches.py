@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from drivers import LISTED_ORDER, Call, lock
+from drivers import LISTED_ORDER, MULTIPLEXING_CLIENTS, Call, lock
 from inbox import eventually, patience
 from scene import SILENCE, UNTIL, Scene
 from scripted import NO_LEADER, SUPERSEDED, Stream
@@ -112,7 +112,8 @@ def test_refusals_back_off_and_one_member_keeps_its_connection(client: str, addr
     for attempt in attempts:
         peers[attempt.endpoint].add(attempt.peer)
     # Fewer than three addresses may be proxies, which choose a member for each connection.
-    assert [len(it) for it in peers.values()].count(1) == (addresses == 3)
+    if client in MULTIPLEXING_CLIENTS:
+        assert [len(it) for it in peers.values()].count(1) == (addresses == 3)
 
 
 def test_a_close_waits_for_no_pause(scene: Scene) -> None:
@@ -221,11 +222,12 @@ def displace(scene: Scene) -> tuple[Call, Any, int]:
 def test_a_displaced_client_returns_once_its_preferred_member_accepts(client: str) -> None:
     with Scene(client, endpoints=3) as scene:
         held, enter, preferred = displace(scene)
-        present, calls = scene.stream, scene.server.session_calls
+        present, calls = scene.stream, scene.approaches()
         earlier = len(calls.history())
         scene.server.accepts_sessions.clear()
         scene.ping(LONGEST_RETURN_PAUSE)
-        eventually("the return begins", lambda: calls.history()[earlier:] == [preferred])
+        eventually("the return begins", lambda: preferred in calls.history()[earlier:])
+        assert set(calls.history()[earlier:]) - {present.endpoint} == {preferred}
         scene.settle()
         assert not present.has_ended.is_set()
         scene.server.accepts_sessions.set()

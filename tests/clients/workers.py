@@ -1,6 +1,6 @@
 """The workload `libraries` of tests/faults. workload.py describes its arguments and reports.
 
-Python, Go and Rust share the shards of one group, which they leave and join. They also take turns
+The libraries share the shards of one group, which they leave and join. They also take turns
 with HTTP callers and `etcdctl lock` at some locks.
 """
 
@@ -15,10 +15,12 @@ from http.client import HTTPException
 from uuid import uuid4
 
 from cluster import ETCDCTL
-from drivers import CLIENTS, LISTED_ORDER, Driver, environment
+from drivers import LISTED_ORDER, Driver, environment
 from http_locks import Pending
 from inbox import now, patience
 from workload import (
+    ARE_MEMBERS_NEW,
+    CLIENTS,
     WORK_SECONDS,
     access,
     choices,
@@ -114,9 +116,17 @@ def main() -> None:
     drivers = [Driver(client, listed | {"ETCDCTL_ENDPOINTS": next(orders)}) for client in CLIENTS]
     for driver in drivers:
         driver.run("connect", ttl=TTL, grace=GRACE, owner=like_users(driver.client), timeout=5)
-    tasks = [partial(task, driver) for task in (share, by_session) for driver in drivers]
+    tasks = [
+        partial(task, driver)
+        for task in [by_session] + [share] * ARE_MEMBERS_NEW
+        for driver in drivers
+    ]
     others = [by_http, by_http, by_etcdctl]
-    run(tasks + others, kinds=len(CLIENTS) + len(set(others)), names=SHARDS + len(NAMES))
+    run(
+        tasks + others,
+        kinds=len(CLIENTS) + len(set(others)),
+        names=SHARDS * ARE_MEMBERS_NEW + len(NAMES),
+    )
 
 
 main()

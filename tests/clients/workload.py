@@ -7,6 +7,7 @@ clock. It also writes the start and the end of each work to NOTES, as `NAME=TOKE
 
 import json
 import random
+import ssl
 import sys
 import threading
 import time
@@ -14,9 +15,13 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha512
+from http import HTTPStatus
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 from uuid import NAMESPACE_URL, uuid5
 
+import drivers
 from drivers import Call, Driver, Event, lock
 from inbox import now
 
@@ -38,6 +43,23 @@ _suspended_seconds = now() - time.monotonic()
 _reports = sys.stdout
 # What the drivers print belongs in the log.
 sys.stdout = sys.stderr
+
+
+def _has_channels(endpoint: str) -> bool:
+    """Only a member of 0.9.0 answers 404."""
+    tls = ssl.create_default_context(cafile=access.get("ETCDCTL_CACERT"))
+    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=tls))
+    json_type = {"Content-Type": "application/json"}
+    try:
+        opener.open(Request(f"{endpoint}/holdfast.v1.Channels/Send", b"{}", json_type)).close()
+    except HTTPError as refusal:
+        return refusal.code != HTTPStatus.NOT_FOUND
+    return True
+
+
+# Shards, Java and Node need members of 0.10.0.
+ARE_MEMBERS_NEW = all(map(_has_channels, endpoints))
+CLIENTS = [it for it in drivers.CLIENTS if ARE_MEMBERS_NEW or it not in drivers.HTTP_CLIENTS]
 
 
 def like_users(word: str) -> str:
