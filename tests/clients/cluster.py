@@ -8,6 +8,7 @@ import socket
 import subprocess
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
@@ -35,7 +36,8 @@ urlopen = build_opener(ProxyHandler({})).open
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
 _PORTS = range(61_000 + _WORKER, 65_535, _WORKERS)
-_next_ports = itertools.cycle(_PORTS)
+# Runs that share a machine begin at different ports.
+_next_ports = itertools.islice(itertools.cycle(_PORTS), os.getpid() * 97 % len(_PORTS), None)
 
 
 def free_port() -> int:
@@ -57,8 +59,7 @@ class Proxy:
     """Forwards TCP. While it is cut, connections stay open, and their bytes arrive after `heal`."""
 
     def __init__(self, target: str, host: str = "127.0.0.1", port: int = 0) -> None:
-        self._listener = socket.create_server((host, port))
-        self.port = self._listener.getsockname()[1]
+        self._host, self.port = host, port
         self.accepted: list[socket.socket] = []
         self.lead_to(target)
         self._flowing = threading.Event()
@@ -66,8 +67,21 @@ class Proxy:
         self.refuses = False
         # A new connection waits so long, as in the queue of an overloaded member.
         self.queue_seconds = 0.0
+        self.listen()
         self.url = f"{target.split(':')[0]}://{host}:{self.port}"
-        threading.Thread(target=self._accept, daemon=True).start()
+
+    def listen(self) -> None:
+        self._listener = socket.create_server((self._host, self.port))
+        self.port = self._listener.getsockname()[1]
+        self.is_listening = True
+        threading.Thread(target=self._accept, args=[self._listener], daemon=True).start()
+
+    def stop_listening(self) -> None:
+        """The kernel then refuses connections, as it does for a process that has died."""
+        if self.is_listening:
+            self.is_listening = False
+            self._listener.shutdown(socket.SHUT_RDWR)
+            self._listener.close()
 
     def lead_to(self, target: str) -> None:
         """Closes all connections. Later ones go to `target`."""
@@ -84,13 +98,12 @@ class Proxy:
 
     def close(self) -> None:
         self.heal()
-        self._listener.shutdown(socket.SHUT_RDWR)
-        self._listener.close()
+        self.stop_listening()
 
-    def _accept(self) -> None:
+    def _accept(self, listener: socket.socket) -> None:
         with suppress(OSError):
             while True:
-                client, _ = self._listener.accept()
+                client, _ = listener.accept()
                 self.accepted.append(client)
                 threading.Thread(target=self._serve, args=(client,), daemon=True).start()
 
@@ -228,9 +241,13 @@ class Cluster(ExitStack):
         return driver
 
     def connect_all(
-        self, via: list[Proxy] | None = None, ttl: int = LONG_TTL, **options: Any
+        self,
+        via: list[Proxy] | None = None,
+        ttl: int = LONG_TTL,
+        clients: Sequence[str] = CLIENTS,
+        **options: Any,
     ) -> list[Driver]:
-        return [self.connect(client, via, ttl, **options) for client in CLIENTS]
+        return [self.connect(client, via, ttl, **options) for client in clients]
 
     def etcdctl(self, *arguments: str) -> str:
         command = [ETCDCTL, *arguments]

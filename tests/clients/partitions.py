@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 from urllib.request import Request
 
 from cluster import MEMBERS, Proxy, free_port, urlopen
@@ -43,7 +43,7 @@ class PeerPort(Proxy):
     def __init__(self, target: str, pids: Callable[[], list[int]]) -> None:
         self.links = [Proxy(target) for _ in range(MEMBERS)]
         self._pids = pids
-        super().__init__(target)
+        super().__init__(target, port=free_port())
 
     def _serve(self, client: socket.socket) -> None:
         with client, suppress(OSError):
@@ -59,9 +59,9 @@ class PeerPort(Proxy):
 
 
 class Members(ExitStack):
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, log: IO[str] | None = None) -> None:
         super().__init__()
-        self._folder = folder
+        self._folder, self._log = folder, log
         self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(MEMBERS)]
         self._peer_urls = [f"http://127.0.0.1:{free_port()}" for _ in range(MEMBERS)]
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -72,16 +72,26 @@ class Members(ExitStack):
     def _pids(self) -> list[int]:
         return [process.pid for process in list(self.processes.values())]
 
-    def start(self, member: int) -> None:
+    def start(self, member: int, *flags: str) -> None:
         founders = ",".join(f"m{number}={port.url}" for number, port in enumerate(self._ports))
         url = f"http://{self.addresses[member]}"
         command = [PROGRAM, f"--name=m{member}", f"--initial-cluster={founders}"]
         command += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
         command += [f"--listen-peer-urls={self._peer_urls[member]}", "--unsafe-no-fsync=true"]
         command += [f"--initial-advertise-peer-urls={self._ports[member].url}"]
-        process = subprocess.Popen(command, cwd=self._folder, env=environment({}))
+        if not self._ports[member].is_listening:
+            self._ports[member].listen()
+        process = subprocess.Popen(
+            [*command, *flags], cwd=self._folder, env=environment({}), stderr=self._log
+        )
         self.processes[member] = self.enter_context(process)
         self.callback(process.kill)
+
+    def kill(self, member: int) -> int:
+        """Returns its exit code. The refused port lets its peers elect a leader at once."""
+        self._ports[member].stop_listening()
+        self.processes[member].kill()
+        return self.processes[member].wait()
 
     def _links_of(self, member: int) -> list[Proxy]:
         return [*self._ports[member].links, *(port.links[member] for port in self._ports)]

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from increments import Fault, Increment, late, miscounts, waits
 from judge import Interval, judge
 
 EARLIER = [
@@ -28,3 +29,33 @@ def test_a_defect_is_found(defect: dict[str, Any], finding: str) -> None:
     judge([*EARLIER, LAST])
     with pytest.raises(AssertionError, match=finding):
         judge([*EARLIER, replace(LAST, **defect)])
+
+
+def counted(value: int, asked: int, granted: int, written: int) -> Increment:
+    return Increment("p", "c", value, asked, granted, granted, written, written)
+
+
+def test_each_wrong_count_is_found() -> None:
+    first, second = counted(1, 0, 1, 2), counted(2, 0, 3, 4)
+    assert not list(miscounts([first, second], {"c": (2, 2)}, []))
+    assert not list(miscounts([first], {"c": (2, 2)}, ["c"]))
+    for increments, stored in (
+        ([first, second], (2, 3)),
+        ([first, second], (1, 1)),
+        ([first], (2, 2)),
+        ([first, second._replace(value=1)], (1, 1)),
+        ([first, second._replace(granted=1)], (2, 2)),
+    ):
+        assert list(miscounts(increments, {"c": stored}, [])), (increments, stored)
+
+
+@pytest.mark.parametrize(
+    ("kind", "hand_over_ms", "is_late"),
+    [("kill", 900, False), ("kill", 1100, True), ("freeze", 2900, False), ("freeze", 3100, True)],
+)
+def test_a_wait_counts_from_the_end_of_the_previous_holder(
+    kind: str, hand_over_ms: int, is_late: bool
+) -> None:
+    granted = 900 + hand_over_ms
+    found = waits([counted(1, 0, 0, 900), counted(2, 0, granted, granted)])
+    assert bool(list(late(found, [Fault(kind, True, 0, granted, set())]))) == is_late
