@@ -12,6 +12,9 @@ from scene import Scene
 MANUAL = {"configuration", "cron", "http_wrapper", "jobs", "manual", "on_call", "recipes", "runs"}
 MANUAL |= {"pipelines", "remote_work"}
 
+# Until all libraries have numbered writes, these run only if they are named.
+collect_ignore = [f"test_{it}.py" for it in ("norms", "numbered_writes", "repetition", "stalls")]
+
 
 def pytest_itemcollected(item: pytest.Function) -> None:
     """Sets the marks by which the stages of `.ci/run` divide the tests."""

@@ -40,6 +40,7 @@ NOT_YET = [
 _DEFAULT = ",".join(it for it in COMMANDS if it not in NOT_YET)
 CLIENTS = os.environ.get("HOLDFAST_CLIENTS", _DEFAULT).split(",")
 THIN_CLIENTS = [it for it in CLIENTS if it in HTTP_CLIENTS]
+GRPC_CLIENTS = [it for it in CLIENTS if it not in HTTP_CLIENTS]
 # Without TLS, Java uses HTTP/1.1, and so a socket for each call that is under way.
 MULTIPLEXING_CLIENTS = [it for it in CLIENTS if it != "java"]
 LANGUAGES = sorted({"python" if it in ("threads", "asyncio") else it for it in CLIENTS})

@@ -9,8 +9,8 @@ from functools import cached_property
 from pathlib import Path
 
 from drivers import PROGRAM, ROOT, TARGET
+from releases import COMMITS, PROGRAMS
 from test_node import NODE, TOOLS, tool
-from test_releases import COMMITS, PROGRAMS
 
 TODAY = "today"
 SOURCES = ROOT / "tests/clients/programs"

@@ -17,20 +17,10 @@ def _classes() -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder:
         output = Path(folder, "descriptors")
         protoc = [sys.executable, "-m", "grpc_tools.protoc", "--proto_path=.", "--include_imports"]
-        files = [
-            "holdfast/v1/accounts.proto",
-            "holdfast/v1/channels.proto",
-            "holdfast/v1/jobs.proto",
-            "holdfast/v1/keys.proto",
-            "holdfast/v1/locks.proto",
-            "holdfast/v1/losses.proto",
-            "etcd/auth.proto",
-            "etcd/kv.proto",
-            "etcd/lease.proto",
-        ]
-        subprocess.run(
-            [*protoc, f"--descriptor_set_out={output}", *files], cwd=ROOT / "proto", check=True
-        )
+        protos = ROOT / "proto"
+        files = [str(it.relative_to(protos)) for it in protos.glob("holdfast/v1/*.proto")]
+        files += ["etcd/auth.proto", "etcd/lease.proto"]
+        subprocess.run([*protoc, f"--descriptor_set_out={output}", *files], cwd=protos, check=True)
         descriptors = descriptor_pb2.FileDescriptorSet.FromString(output.read_bytes())
     return dict(message_factory.GetMessages(descriptors.file))
 

@@ -233,3 +233,31 @@ def test_a_leader_loop_outlasts_the_removal_of_its_candidate(
     held.release().succeeds()
     loop.granted()
     loop.release().succeeds()
+
+
+def test_a_leader_and_a_candidate_yield_to_a_transfer(
+    cluster: Cluster, driver: Driver, other: Driver, name: str
+) -> None:
+    leader = driver.start("lead", name=name, value="leader")
+    leader.granted()
+    candidate = driver.start("lead", name=name, value="candidate")
+    cluster.await_places(name, 2)
+    chosen = other.start("lead", name=name, value="chosen")
+    cluster.await_places(name, 3)
+    cluster.holdfast("elections", "transfer", name, "--to", "chosen").check_returncode()
+    assert leader.next("stopped")["at"] < chosen.granted()["at"]
+    assert not candidate.seen("granted")
+    cluster.await_places(name, 3)
+    for call in (leader, candidate):
+        call.cancel().next("done")
+    cluster.await_places(name, 1)
+
+
+def test_a_permit_fences_its_writes(cluster: Cluster, driver: Driver, name: str) -> None:
+    permit = driver.hold(semaphore(f"{name}é", 2), linger=True)
+    permit.guard("put", key=name, value="held").succeeds()
+    cluster.etcdctl("del", "--prefix", f"{name}é/")
+    permit.guard("put", key=name, value="late").fails("stale", "lost")
+    permit.next("cancelled")
+    permit.release().fails("lost")
+    assert driver.run("get", key=name)["value"] == "held"

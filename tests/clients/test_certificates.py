@@ -44,8 +44,9 @@ MISNAMED = (
     "with localhost only as its common name",
     "for another host, with localhost as its common name",
 )
-# The one exception: released programs in Python rely on the common name.
-PYTHON_EXCEPTIONS = {MISNAMED[1]: True}
+ANY_PURPOSE = "for any purpose"
+# OpenSSL refuses that, and neither Python nor Node can change it.
+WITH_OPENSSL = ("threads", "asyncio", "node")
 
 
 class Certificate:
@@ -120,6 +121,7 @@ def table(tmp_path: Path) -> Table:
     good = {
         "usual": leaf(usual, NO_AUTHORITY, SIGNS_DATA, FOR_TLS),
         "for localhost": leaf(usual, host=x509.DNSName("localhost")),
+        ANY_PURPOSE: leaf(usual, x509.ExtendedKeyUsage([Purpose.ANY_EXTENDED_KEY_USAGE])),
         "without constraints": leaf(root()),
         "within pathlen": leaf(authority(root(pathlen=1))),
         "by a listed intermediate": leaf(listed(authority(authority(None)))),
@@ -242,7 +244,7 @@ def member_flags(table: Table, client_port: int, *peers: str) -> list[str]:
 
 
 def test_libraries(table: Table, servers: dict[str, Server], client: str) -> None:
-    exceptions = {} if client in ("go", "rust") else PYTHON_EXCEPTIONS
+    exceptions = {ANY_PURPOSE: False} if client in WITH_OPENSSL else {}
     driver = Driver(client, variables(table, servers))
     try:
         connect = driver.start("connect", ttl=600, grace=2, owner=client, timeout=60)

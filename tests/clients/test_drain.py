@@ -196,7 +196,7 @@ def test_shards_and_groups_end_at_once(member: Cluster, client: str, name: str) 
     closing = begin_drain(driver, name)
     for call in (shards, group):
         call.fails("closed")
-    for place in ("shards/members", "shards/shard-0", "group/members"):
+    for place in ("shards/workers", "shards/shard-0", "group/members"):
         member.await_places(f"{name}-{place}", 0)
     held.release().succeeds()
     closing.succeeds()

@@ -23,7 +23,7 @@ def test_an_onlooker_takes_no_share_and_another_count_is_refused(
         refused = driver.start("shards", name="g", member="new", count=2 * SHARDS)
         assert f"has {SHARDS} shards" in refused.fails("invalid")["message"]
         assert not refused.seen("granted")
-    single.await_places("g/members", 1)
+    single.await_places("g/workers", 1)
     eventually("it has all shards again", lambda: working(senior) == SHARDS)
 
 
@@ -32,12 +32,13 @@ def test_another_member_gets_the_shard_of_hung_work(single: Cluster) -> None:
     for client in CLIENTS:
         driver = single.launch(client)
         driver.run("connect", ttl=8, grace=1, owner=client, watchdog=4)
-        # By the hash, the only shard belongs to "b".
-        hung = driver.start("shards", name=client, member="b", count=1, linger=True)
-        hung.granted()
-        pairs.append((hung, healthy.start("shards", name=client, member="a", count=1)))
+        hung = driver.start("shards", name=client, member="b", count=2, linger=True)
+        eventually("it has both shards", lambda it=hung: working(it) == 2)
+        pairs.append((hung, healthy.start("shards", name=client, member="a", count=2)))
     for hung, heir in pairs:
-        assert hung.next("cancelled")["at"] < heir.granted()["at"]
+        for _ in range(2):
+            hung.granted()
+            assert hung.next("cancelled")["at"] < heir.granted()["at"]
         hung.driver.log.next("hung")
         assert hung.release().granted()["token"] > heir.token
 
@@ -64,11 +65,11 @@ def test_leader_loops_and_shards_outlast_an_alarm() -> None:
 def test_a_transfer_and_a_moved_shard_call_back(single: Cluster, client: str) -> None:
     driver, heir = single.connect(client), single.connect(client)
     term = driver.start("lead", name="e", value="old", abort=True)
-    shard = driver.start("shards", name="g", member="a", count=1, abort=True)
+    shard = driver.start("shards", name="g", member="a", count=2, abort=True)
     term.granted()
-    shard.granted()
+    eventually("it has both shards", lambda: working(shard) == 2)
     heir.start("lead", name="e", value="new")
-    heir.start("shards", name="g", member="b", count=1)
+    heir.start("shards", name="g", member="b", count=2)
     single.await_places("e", 2)
     single.spawn(PROGRAM, "elections", "transfer", "e", "--to=new")
     term.next("aborted")

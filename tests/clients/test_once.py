@@ -16,10 +16,12 @@ from uuid import uuid4
 
 import grpc
 import pytest
+from google.protobuf import json_format
 
 from cluster import ETCDCTL, Cluster, RecommendedCluster
 from drivers import CLIENTS, ROOT, Call, Driver, lock
 from inbox import PATIENCE, eventually
+from messages import holdfast
 from middleboxes import PROTOCOL_ERROR, RST_STREAM, WITH_LOCK, Breaker, StartDelay
 from scene import GRACE, TTL, Scene
 from scripted import NO_LEADER, STALE_TOKEN, KeyCall, Status
@@ -403,9 +405,11 @@ def test_unknown_outcomes_and_late_duplicates_change_nothing(single: Cluster) ->
     address = single.endpoints[0].removeprefix("http://")
     channel = single.enter_context(grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]))
 
-    def repeat(method: str, frame: bytes) -> None:
-        send = channel.unary_unary(f"/holdfast.v1.Jobs/{method}")
-        send(frame[GRPC_PREFIX_BYTES:], timeout=PATIENCE.get())
+    def repeat(method: str, body: bytes) -> None:
+        encoded = body[GRPC_PREFIX_BYTES:]
+        if body.startswith(b"{"):
+            encoded = json_format.Parse(body, holdfast("AttemptRequest")()).SerializeToString()
+        channel.unary_unary(f"/holdfast.v1.Jobs/{method}")(encoded, timeout=PATIENCE.get())
 
     for driver in single.connect_all([breaker]):
         for is_processed in (True, False):

@@ -182,6 +182,8 @@ def test_a_pipe_is_read_once(scene: Scene, tmp_path: Path) -> None:
 def test_a_relative_path_outlasts_a_change_of_directory(
     scene: Scene, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if scene.client == "java":
+        pytest.skip("a JVM cannot change its directory")
     monkeypatch.chdir(file.parent)
     connect(scene, Path(file.name))
     scene.driver.run("chdir", name="/")

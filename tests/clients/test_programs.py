@@ -24,8 +24,8 @@ from drivers import LANGUAGES
 from inbox import PATIENCE, eventually
 from installations import TODAY, Installation
 from postgres import postgres, query
+from releases import LATEST
 from test_finished_work import losses
-from test_releases import LATEST
 
 LANGUAGE_OF = {".sh": "shell", ".py": "python", ".go": "go", ".java": "java", ".mjs": "node"}
 # Seconds. With a TTL of 20 and a grace of 10, a hold ends after 9 at most, and its lease after 15.

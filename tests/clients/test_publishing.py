@@ -1,60 +1,17 @@
 """Published keys are kept present, and their restoration undoes nothing."""
 
 import json
-import socket
-import threading
 from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
-from cluster import Cluster, Proxy
-from drivers import CLIENTS
+from cluster import Cluster
+from drivers import CLIENTS, GRPC_CLIENTS, HTTP_CLIENTS
 from inbox import PATIENCE, eventually
-from middleboxes import DATA, HEADERS, PREFACE_BYTES, _read_frame, _stream_of
+from middleboxes import Delayer
+from releases import ReleasedCluster, needs_releases
 from test_keys import SecureMember, await_update
-
-END_STREAM = 1
-
-
-class Delayer(Proxy):
-    """Forwards plain HTTP/2, but keeps one request back, and closes its client's connection."""
-
-    def __init__(self, target: str, text: str, passing: int) -> None:
-        """So many requests with this text pass before it."""
-        self._text, self._passing = text.encode(), passing
-        self.caught, self.released, self.answered = (threading.Event() for _ in range(3))
-        self._late: tuple[socket.socket, int] | None = None
-        super().__init__(target)
-
-    def _serve(self, client: socket.socket) -> None:
-        with client, suppress(OSError), socket.create_connection(self._target) as member:
-            threading.Thread(target=self._copy_answers, args=(member, client), daemon=True).start()
-            member.sendall(client.recv(PREFACE_BYTES, socket.MSG_WAITALL))
-            while frame := _read_frame(client):
-                if frame[3] == DATA and self._text in frame:
-                    self._passing -= 1
-                    if self._passing == -1:
-                        self._delay(client, member, frame)
-                        break
-                member.sendall(frame)
-            member.shutdown(socket.SHUT_RDWR)
-
-    def _delay(self, client: socket.socket, member: socket.socket, frame: bytes) -> None:
-        self._late = member, _stream_of(frame)
-        client.shutdown(socket.SHUT_RDWR)
-        self.caught.set()
-        self.released.wait(PATIENCE.get())
-        member.sendall(frame[:4] + bytes([END_STREAM]) + frame[5:])
-        self.answered.wait(PATIENCE.get())
-
-    def _copy_answers(self, member: socket.socket, client: socket.socket) -> None:
-        with suppress(OSError):
-            while frame := _read_frame(member):
-                if frame[3] == HEADERS and self._late == (member, _stream_of(frame)):
-                    self.answered.set()
-                with suppress(OSError):
-                    client.sendall(frame)
 
 
 def pairs(cluster: Cluster, prefix: str) -> dict[str, Any]:
@@ -63,10 +20,15 @@ def pairs(cluster: Cluster, prefix: str) -> dict[str, Any]:
 
 
 def await_settled(cluster: Cluster, prefix: str, count: int) -> None:
-    """Waits until so many restored keys have had their second write."""
+    """Waits until so many keys are restored. One that is first written with a temporary lease has
+    its session's lease from the second write on."""
+
+    def is_settled(key: str, pair: Any) -> bool:
+        return pair["version"] >= 2 or any(it in key.split("/") for it in HTTP_CLIENTS)
+
     eventually(
         f"{count} keys are restored",
-        lambda: [it["version"] >= 2 for it in pairs(cluster, prefix).values()] == [True] * count,
+        lambda: [is_settled(*it) for it in pairs(cluster, prefix).items()] == [True] * count,
     )
 
 
@@ -99,7 +61,9 @@ def test_a_late_restoration_undoes_no_later_write(single: Cluster) -> None:
     cases = []
     for client in CLIENTS:
         for step, do, fields in [(1, "delete", {}), (2, "publish", {"value": "new"})]:
-            proxy, key = Delayer(single.endpoints[0], "outdated", step), f"s/{client}/{step}"
+            # Over HTTP, a restoration is a single write.
+            passing = 1 if client in HTTP_CLIENTS else step
+            proxy, key = Delayer(single.endpoints[0], "outdated", passing), f"s/{client}/{step}"
             single.callback(proxy.close)
             driver = single.connect(client, [proxy])
             driver.run("publish", key=key, value="outdated")
@@ -110,9 +74,7 @@ def test_a_late_restoration_undoes_no_later_write(single: Cluster) -> None:
         # A write that meets the closed connection would be in doubt.
         driver.run("get", key=fields["key"])
         driver.run(do, **fields)
-        assert not proxy.answered.is_set()
-        proxy.released.set()
-        assert proxy.answered.wait(PATIENCE.get())
+        proxy.deliver()
         assert driver.run("get", key=fields["key"])["value"] == fields.get("value"), driver
 
     single.etcdctl("del", "--prefix", "s/")
@@ -120,7 +82,8 @@ def test_a_late_restoration_undoes_no_later_write(single: Cluster) -> None:
         list(pool.map(lambda case: overtake(*case), cases))
 
 
-def test_the_last_value_prevails_after_a_publish_in_doubt(single: Cluster) -> None:
+@needs_releases
+def test_the_last_value_prevails_after_a_publish_without_a_number(tmp_path: Path) -> None:
     def check(client: str) -> None:
         proxy, key = Delayer(single.endpoints[0], "doubted", 0), f"s/{client}"
         single.callback(proxy.close)
@@ -133,15 +96,13 @@ def test_the_last_value_prevails_after_a_publish_in_doubt(single: Cluster) -> No
         driver.start("publish", key=key, value="doubted").fails("unknown")
         await_value("doubted")
         driver.run("publish", key=key, value="last")
-        assert not proxy.answered.is_set()
-        proxy.released.set()
-        assert proxy.answered.wait(PATIENCE.get())
+        proxy.deliver()
         await_value("last")
         # Three calls and two corrections.
         assert pairs(single, key)[key]["version"] == 5
 
-    with ThreadPoolExecutor(len(CLIENTS)) as pool:
-        list(pool.map(check, CLIENTS))
+    with ReleasedCluster(tmp_path, members=1) as single, ThreadPoolExecutor() as pool:
+        list(pool.map(check, GRPC_CLIENTS))
 
 
 def test_many_keys_are_restored_in_few_transactions(single: Cluster) -> None:

@@ -1,6 +1,5 @@
 """The libraries and the server of the latest release work with today's."""
 
-import os
 import re
 import subprocess
 import sys
@@ -8,28 +7,21 @@ import time
 from functools import partial
 from itertools import cycle
 from pathlib import Path
-from typing import Any
 from urllib.request import urlopen
 
 import pytest
 
 from cluster import Cluster
-from drivers import CLIENTS, LISTED_ORDER, PROGRAM, ROOT, Driver, lock
-from inbox import eventually
+from drivers import CLIENTS, GRPC_CLIENTS, LISTED_ORDER, ROOT, Driver, lock
+from groups import Group
 from judge import judge
+from releases import COMMITS, LATEST, PROGRAMS, ReleasedCluster, needs_releases
 from test_once import completes, once, skips, working
-from test_together import SHARDS, contention, owner, ownerships, work_once
+from test_together import contention, work_once
 
-PROGRAMS = Path(os.environ.get("HOLDFAST_RELEASES", ""))
-LISTED = [line.split() for line in (ROOT / "tests/formats/releases").read_text().splitlines()]
-COMMITS = {words[0]: words[2] for words in LISTED if words[0] != "#"}
-LATEST = list(COMMITS)[-1]
 TOKEN_SECONDS = 3
 
-pytestmark = [
-    pytest.mark.skipif("HOLDFAST_RELEASES" not in os.environ, reason="needs the released programs"),
-    pytest.mark.parametrize("release", [LATEST]),
-]
+pytestmark = [needs_releases, pytest.mark.parametrize("release", [LATEST])]
 
 
 def connect_its_libraries(release: str, cluster: Cluster, folder: Path) -> list[Driver]:
@@ -79,18 +71,34 @@ def test_its_libraries_share_locks_and_shards_with_todays(
         await_grants(5)
         # This command is built on its library for Rust.
         assert single.spawn(PROGRAMS / release, "lock", "x", "--", "true").wait() == 0
-    calls = {
-        it.client: it.start("shards", name="g", member=it.client, count=SHARDS) for it in drivers
-    }
-    expected, end = {(str(it), owner(it, list(calls))) for it in range(SHARDS)}, float("inf")
 
-    def history() -> Any:
-        return [it for member, call in calls.items() for it in ownerships(member, call, end)]
 
-    eventually(
-        "all agree", lambda: {(it.name, it.client) for it in history() if it.end == end} == expected
-    )
-    judge(history())
+def test_every_shard_keeps_an_owner_in_a_group_with_its_libraries(
+    release: str, single: Cluster, tmp_path: Path
+) -> None:
+    old, new = connect_its_libraries(release, single, tmp_path), single.connect_all()
+    group = Group(single)
+    for staying, leaving in ((new, old), (old, new)):
+        for driver in leaving + staying:
+            if driver.client not in group.living:
+                group.join(driver.client, driver)
+                group.await_owners()
+        for driver in leaving:
+            group.leave(driver.client)
+            group.await_owners()
+        if staying is new:
+            group.await_balance()
+    judge(group.history())
+
+
+def test_todays_libraries_say_what_its_server_lacks(release: str, tmp_path: Path) -> None:
+    with ReleasedCluster(tmp_path, members=1) as cluster:
+        for client in CLIENTS:
+            driver = cluster.launch(client)
+            done = driver.start("connect", owner=client, timeout=10).next("done")
+            if not done.get("error"):
+                done = driver.start("shards", name="g", member=client, count=1).next("done")
+            assert "0.10.0" in done["message"], client
 
 
 def test_todays_libraries_work_on_its_server(release: str) -> None:
@@ -98,7 +106,7 @@ def test_todays_libraries_work_on_its_server(release: str) -> None:
     with released(auth=True) as cluster, released(members=1) as stray:
         proxies = cluster.proxies()
         # The clients must lose their member, and then meet the stray.
-        drivers = cluster.connect_all(proxies, timeout=10, **LISTED_ORDER)
+        drivers = cluster.connect_all(proxies, clients=GRPC_CLIENTS, timeout=10, **LISTED_ORDER)
         holders = [driver.hold(lock(driver.client)) for driver in drivers]
         watches = [driver.start("watch", key="data/") for driver in drivers]
         for watch in watches:
@@ -111,23 +119,19 @@ def test_todays_libraries_work_on_its_server(release: str) -> None:
                 pass
             held.driver.log.next("stray_endpoint")
             held.guard("transact", changes={f"data/{held.driver.client}": "v"}).succeeds()
-        assert len(cluster.places("data")) == len(CLIENTS) + 1
+        assert len(cluster.places("data")) == len(drivers) + 1
 
 
 def test_jobs_run_once_at_each_upgraded_member_and_are_shared_with_its_libraries(
     release: str, tmp_path: Path
 ) -> None:
-    program = tmp_path / "holdfast"
-    program.write_text(f'#!/bin/sh\nexec "{PROGRAMS / release}" "$@"\n')
-    program.chmod(0o755)
-    with Cluster(program=str(program)) as cluster:
+    with ReleasedCluster(tmp_path) as cluster:
         old = connect_its_libraries(release, cluster, tmp_path)
-        for driver in cluster.connect_all():
+        for driver in cluster.connect_all(clients=GRPC_CLIENTS):
             completes(working(once(driver, "1")))
 
-        program.write_text(f'#!/bin/sh\nHOLDFAST_HOLD_VERSION=true exec "{PROGRAM}" "$@"\n')
         for member, proxy in enumerate(cluster.proxies()):
-            cluster.do("restart", member=member)
+            cluster.upgrade(member)
             for new, other in zip(cluster.connect_all([proxy]), cycle(old), strict=False):
                 run = partial(once, run=f"{new.client}-{member}", name="job", retention=600)
                 working(run(other, fail=True)).release().fails("other")

@@ -1,6 +1,5 @@
 """All languages on the same names, judged by the intervals of their work."""
 
-import hashlib
 import random
 import subprocess
 import threading
@@ -12,14 +11,14 @@ from contextlib import contextmanager
 from functools import partial
 
 from cluster import ETCDCTL, LONG_TTL, MEMBERS, Cluster
-from drivers import CLIENTS, Call, Driver, environment, lock, read, semaphore
+from drivers import CLIENTS, Driver, environment, lock, read, semaphore
+from groups import Group
 from inbox import PATIENCE, eventually, now
 from judge import Interval, intervals, judge
 
 NAMES = ("x", "y")
 TASKS_PER_CLIENT = 2
 WORK_SECONDS = 0.02
-SHARDS = 24
 
 
 def work_once(driver: Driver, choices: random.Random) -> list[Interval]:
@@ -134,64 +133,24 @@ def test_a_group_has_the_same_members_in_all_languages(cluster: Cluster) -> None
     cluster.await_places("g/members", 0)
 
 
-def owner(shard: int, members: list[str]) -> str:
-    return max(members, key=lambda it: hashlib.sha256(f"{it}\0{shard}".encode()).digest())
-
-
-def ownerships(member: str, call: Call, end: float) -> list[Interval]:
-    """The member's work on shards. What has not stopped lasts until `end`."""
-    found = []
-    for shard in range(SHARDS):
-        events = [it for it in call.seen("granted", "stopped") if it["shard"] == shard]
-        for granted, stopped in zip(events[::2], [*events[1::2], {"at": end}], strict=False):
-            assert granted["event"] == "granted", f"{member} works twice on shard {shard}"
-            found.append(
-                Interval(member, str(shard), granted["at"], stopped["at"], granted["token"])
-            )
-    return found
-
-
-def test_shards_have_one_owner_and_move_only_when_they_must(cluster: Cluster) -> None:
-    forever = float("inf")
-    calls: dict[str, Call] = {}
-    killed: dict[str, float] = {}
-    living: list[str] = []
-    owners: dict[str, Interval] = {}
-
-    def history() -> list[Interval]:
-        return [
-            interval
-            for member, call in calls.items()
-            for interval in ownerships(member, call, killed.get(member, forever))
-        ]
+def test_shards_are_even_have_one_owner_and_move_only_when_they_must(cluster: Cluster) -> None:
+    group, owners = Group(cluster), {}
 
     def await_balance() -> None:
-        expected = sorted((str(shard), owner(shard, living)) for shard in range(SHARDS))
-
-        def balanced() -> bool:
-            return sorted((it.name, it.client) for it in history() if it.end == forever) == expected
-
-        eventually(f"the shards are spread over {living}", balanced)
-        for new in (it for it in history() if it.end == forever):
-            old = owners.get(new.name, new)
-            assert old.client != new.client or old == new, f"work was restarted: {old}, {new}"
-            owners[new.name] = new
-
-    def join(member: str, driver: Driver) -> None:
-        calls[member] = driver.start("shards", name="g", member=member, count=SHARDS)
-        living.append(member)
-        await_balance()
+        before = owners.copy()
+        owners.update(group.await_balance())
+        moved = [(old, owners[shard]) for shard, old in before.items() if old != owners[shard]]
+        assert all(old.client != new.client for old, new in moved), f"work was restarted: {moved}"
 
     for driver in cluster.connect_all():
-        join(driver.client, driver)
-    cluster.do("restart", member=cluster.leader())
-    victim = cluster.connect(CLIENTS[0], ttl=10)
-    join("victim", victim)
-    victim.kill()
-    killed["victim"] = now()
-    living.remove("victim")
-    await_balance()
-    while len(living) > 1:
-        calls[living.pop(0)].cancel().next("done")
+        group.join(driver.client, driver)
         await_balance()
-    judge(history())
+    cluster.do("restart", member=cluster.leader())
+    group.join("victim", cluster.connect(CLIENTS[0], ttl=10))
+    await_balance()
+    group.kill("victim")
+    await_balance()
+    for member in CLIENTS[:-1]:
+        group.leave(member)
+        await_balance()
+    judge(group.history())
