@@ -34,6 +34,9 @@ DELETES = "It ends each lock and records that. For etcd they are only keys."
 ALL_MEMBERS = "It checks every member, and that they form one cluster. The peer asks one member."
 PAGES = "It first reads one key, so that large values also load over a slow link."
 PURE_PYTHON = "Its HTTP/2 is in Python, which survives a fork. The peer uses gRPC's C library."
+SESSION = "A session commits its owner and epoch. The peer only grants or reads a lease."
+BATCH = "It queues, grants and records each lock. The peer writes keys in one transaction."
+ASSIGNS = "It assigns 256 shards evenly at each change. The peer only passes an event on."
 DURABLE_RENEWAL = "A renewal is committed on a majority. etcd renews only in its leader's memory."
 
 
@@ -54,6 +57,8 @@ class Section:
     # The arguments of `sides.fill`.
     contents: Sequence[tuple[str, int, str]] = ()
     is_secure: bool = False
+    # Both sides then use our cluster, and the manual's summaries omit the section.
+    is_own_peer: bool = False
 
     @property
     def has_locks(self) -> bool:
@@ -154,6 +159,26 @@ def library(pair: Pair, read_write: str = "lock", elect: str = "lock") -> Iterat
     yield pair.row("read-write-64", "read-write", 64, 8, like=read_write)
     yield pair.row("elect-1", "elect", like=elect)
     yield pair.row("once", "once")
+
+
+def streams(big: Callable[[int], int]) -> Iterator[Row]:
+    """The rows of the calls over HTTP that stream their responses."""
+
+    def row(name: str, size: int = 1, more: str = "") -> Row:
+        kind, work, *_ = name.split("-")
+        return GATEWAY.row(name, f"{kind}-{work}", size=size, like=f"gateway-{work}", more=more)
+
+    yield from GATEWAY.locks("session-lock", like="gateway-lock")
+    yield row("session-open", more=SESSION)
+    yield row("session-ping", more=DURABLE_RENEWAL)
+    yield row("session-batch-100", 100, BATCH)
+    yield row("session-attach-1", more=SESSION)
+    yield row("session-attach-2k", big(2_000), SESSION)
+    yield row("follow-load-100", 100)
+    yield row("follow-load-10k", big(10_000))
+    for work, more in (("change", ""), ("leader", OBSERVERS), ("group", ASSIGNS)):
+        yield row(f"follow-{work}-to-10", 10, more)
+        yield row(f"follow-{work}-to-400", big(400), more)
 
 
 def commands(prefix: str = "") -> Iterator[Row]:
@@ -266,6 +291,11 @@ def sections(scale: float) -> list[Section]:
         *(GATEWAY.row(it, f"gateway-{it}", size=100) for it in ("get", "put")),
         *(GATEWAY.row(f"{it}-1mb", f"gateway-{it}", size=large) for it in ("get", "put")),
     ]
+    unnumbered = Pair(GATEWAY.ours, "no number", GATEWAY.theirs)
+    numbered = [
+        unnumbered.row(name, "put-numbered", callers, size, like="gateway-put")
+        for name, callers, size in (("put-1", 1, 100), ("put-64", 64, 100), ("put-1mb", 1, large))
+    ]
     cli_rows = [
         *commands(),
         cli("once-done", "lock {name} --once same -- true", "get w/key", more=READS_RECORD),
@@ -321,6 +351,8 @@ def sections(scale: float) -> list[Section]:
         Section("java", "Java", [*library(JAVA), JAVA.row("get", "get"), beside(JAVA)], config[:1]),
         Section("node", "Node", [*library(NODE), NODE.row("get", "get"), beside(NODE)], config[:1]),
         Section("http", "locks over HTTP", http),
+        Section("streams", "sessions and changes over HTTP", list(streams(big)), config),
+        Section("numbered", "numbered writes", numbered, is_own_peer=True),
         Section("gateway", "etcd's JSON gateway", gateway),
         Section("grpc", "etcd's gRPC API", grpc),
         Section("cli", "CLI", cli_rows),

@@ -97,14 +97,15 @@ def clusters(section: Section, options: argparse.Namespace) -> Iterator[list[Clu
     """Ours, and that of the peer."""
     ours, other = options.holdfast, options.against
     with ExitStack() as stack:
+        programs = [(ours, ours), (other or tools.etcd(), other or ours)]
         both = [
             stack.enter_context(started(server, holdfast, is_secure=section.is_secure))
-            for server, holdfast in [(ours, ours), (other or tools.etcd(), other or ours)]
+            for server, holdfast in programs[: 1 if section.is_own_peer and not other else 2]
         ]
         for cluster in both:
             for contents in section.contents:
                 sides.fill(cluster, *contents)
-        yield both
+        yield [both[0], both[-1]]
 
 
 def measure(name: str, row: Row, both: list[Cluster], options: argparse.Namespace) -> Cells:
@@ -174,6 +175,8 @@ def write(all_sections: Sequence[Section], measured: Sequence[Cells]) -> None:
     rows = {name: it for name, it in stored().items() if name in reasons}
     rows |= {it[0]: it for it in measured}
     store(rows.values())
+    own = tuple(f"{it.name}/" for it in all_sections if it.is_own_peer)
+    rows = {name: it for name, it in rows.items() if not name.startswith(own)}
     pages.write("interfaces", summary(all_sections, rows))
     pages.write("behind", behind(reasons, rows))
     if (failover := rows.get("grpc/failover")) and FAILED not in failover:

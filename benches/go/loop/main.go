@@ -1,6 +1,6 @@
 // The timed clients in Go, whose protocol is in benches/report/sides.py.
 //
-// Build this file together with one of holdfast.go, etcd.go and plain.go, or with all of rival*.go.
+// Build this file together with holdfast.go or etcd.go, or with all of plain*.go or rival*.go.
 package main
 
 import (

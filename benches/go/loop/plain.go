@@ -29,10 +29,13 @@ var token = sync.OnceValue(func() string {
 	return decode(send("POST", "/v3/auth/authenticate", "", body))["token"].(string)
 })
 
-// send reads the whole response, and returns its beginning.
-func send(method, path, token string, body []byte) []byte {
+// send reads the whole response, and returns its beginning. Further headers are pairs of a name and a value.
+func send(method, path, token string, body []byte, headers ...string) []byte {
 	request := must(http.NewRequest(method, endpoints[0]+path, bytes.NewReader(body)))
 	request.Header.Set("Content-Type", "application/json")
+	for ; len(headers) > 0; headers = headers[2:] {
+		request.Header.Set(headers[0], headers[1])
+	}
 	if token != "" {
 		request.Header.Set("Authorization", token)
 	}
