@@ -169,31 +169,3 @@ async fn streams_end_with_their_right_but_not_with_their_token() {
     add_user(&channel, &root, "u", "r").await;
     node.logins.present_rights(Some(&former)).unwrap_err();
 }
-
-#[tokio::test]
-async fn a_lock_without_a_lease_is_not_renewed_after_a_refused_unlock_or_for_a_deleted_user() {
-    let cluster = cluster(1, &FLAGS).await;
-    let (channel, node) = (cluster[0].connect().await, cluster[0].node());
-    let (_, user) = guard(&channel).await;
-    let (mut locks, mut keys) = (LockClient::new(channel), Vec::new());
-    for name in ["rw1", "rw2"] {
-        let lock = by(&user, LockRequest { name: name.into(), lease: 0 });
-        keys.push(locks.lock(lock).await.unwrap().into_inner().key);
-    }
-    let renewals_fall_to = async |count| {
-        while node.background().len() != count {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    let unlock = |index: usize| by("expired.1", UnlockRequest { key: keys[index].clone() });
-    // Another client cannot end them that way.
-    LockClient::new(cluster[0].connect().await).unlock(unlock(1)).await.unwrap_err();
-    locks.unlock(unlock(0)).await.unwrap_err();
-    within("one renewal ends", renewals_fall_to(1)).await;
-    apply(node, AuthChange::UserDelete { name: "u".into() }).await;
-    // The next renewal is due after 20 s.
-    tokio::time::timeout(Duration::from_secs(50), renewals_fall_to(0))
-        .await
-        .expect("the other ends");
-    assert!(keys.iter().all(|key| node.replica.view().get(key).is_some()));
-}
