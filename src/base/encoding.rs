@@ -42,6 +42,20 @@ pub fn encoded_bytes(value: &impl Serialize) -> usize {
     size.bytes_written
 }
 
+/// Passes the encoding of `value`, without a format byte, to `receive` in pieces.
+pub fn encode_in_pieces(value: &impl Serialize, receive: impl FnMut(&[u8])) {
+    struct Pieces<F>(F);
+
+    impl<F: FnMut(&[u8])> bincode::enc::write::Writer for Pieces<F> {
+        fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
+            (self.0)(bytes);
+            Ok(())
+        }
+    }
+
+    bincode::serde::encode_into_writer(value, Pieces(receive), config()).expect("it cannot fail");
+}
+
 pub fn append(value: &impl Serialize, bytes: &mut Vec<u8>) {
     append_as(FORMAT, value, bytes);
 }

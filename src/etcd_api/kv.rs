@@ -26,10 +26,11 @@ use holdfast_mvcc::{DeleteRange, SortTarget, Txn, TxnOp, TxnReply, View};
 use holdfast_node::{Applied, Caller, Node};
 use holdfast_raft::replica::Failure;
 use holdfast_raft::replica::long_reads::MAX_INLINE_STEPS;
-use holdfast_state_machine::{Command, KvWrite, Reply, Right};
+use holdfast_state_machine::{Command, KvWrite, RECEIPTS_SINCE, Reply, Right};
 
 use super::contention::Contention;
-use super::{convert, fence, header, range_stream, writes};
+use super::writes::Terms;
+use super::{convert, header, numbered, range_stream};
 use crate::timings::Timings;
 use holdfast_grpc::connection::{Connection, call_memory};
 use holdfast_grpc::large::{self, AnswerSize};
@@ -59,9 +60,9 @@ impl Keys for KvService {
 
     async fn open_writer(
         &self,
-        _: Request<OpenWriterRequest>,
+        request: Request<OpenWriterRequest>,
     ) -> Result<Response<OpenWriterResponse>, Status> {
-        Err(status::holdfast_status(Failure::NotYetSupported))
+        numbered::open_writer(&self.node, request).await
     }
 }
 
@@ -133,20 +134,20 @@ impl Kv for KvService {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let fences = fence::Fences::from_metadata(&metadata)?;
-        let fence_count = fences.count();
+        let terms = Terms::from_metadata(&metadata)?;
+        let confirmation = terms.confirmation();
         let request_bytes = request.encoded_len();
         let put = convert::put(request)?;
         let caller = callers::caller(&self.node, &metadata).await?;
         let Applied { revision, reply: Reply::Put(reply) } =
-            self.write(caller, &extensions, fences, KvWrite::Put(put), request_bytes).await?
+            self.write(caller, &extensions, terms, KvWrite::Put(put), request_bytes).await?
         else {
             return Err(status::mismatched_reply());
         };
         let size = AnswerSize::of(reply.prev.as_slice(), false);
         size.reserve_after_write(&call_memory(&extensions)).await?;
         let response = convert::put_response(&reply, header::at(&self.node, revision));
-        Ok(fence::confirm(fence_count, Response::new(response)))
+        Ok(confirmation.add_to(Response::new(response)))
     }
 
     async fn delete_range(
@@ -158,15 +159,15 @@ impl Kv for KvService {
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let fences = fence::Fences::from_metadata(&metadata)?;
-        let fence_count = fences.count();
+        let terms = Terms::from_metadata(&metadata)?;
+        let confirmation = terms.confirmation();
         let request_bytes = request.encoded_len();
         let memory = call_memory(&extensions);
         let serializable = convert::is_serializable(&request);
         let txn = convert::txn(request, self.node.limits().max_txn_ops)?;
         // With a fence even a read needs a log entry, because only the log determines who holds the lock at the
         // time of the read.
-        if txn.is_read_only() && fence_count == 0 {
+        if txn.is_read_only() && terms.fences.count() == 0 {
             self.wait_for_revision(newest_revision(&txn), serializable).await?;
             let caller = callers::caller(&self.node, &metadata).await?;
             caller.check_reads(&txn)?;
@@ -183,7 +184,7 @@ impl Kv for KvService {
         let guarded = self.contention.begin(&txn, client(&extensions));
         let txn = self.check_txn_cost(txn, &memory).await?;
         let Applied { revision, reply: Reply::Txn(reply) } =
-            self.write(caller, &extensions, fences, KvWrite::Txn(txn), request_bytes).await?
+            self.write(caller, &extensions, terms, KvWrite::Txn(txn), request_bytes).await?
         else {
             return Err(status::mismatched_reply());
         };
@@ -192,7 +193,7 @@ impl Kv for KvService {
         }
         let size = AnswerSize::of_txn(&reply);
         size.reserve_after_write(&memory).await?;
-        Ok(fence::confirm(fence_count, self.txn_response(reply, size, revision).await?))
+        Ok(confirmation.add_to(self.txn_response(reply, size, revision).await?))
     }
 
     /// `physical` asks to wait until the disk space is free. This only waits for the compaction itself, after
@@ -250,13 +251,13 @@ impl KvService {
         kind: fn(DeleteRange) -> KvWrite,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let fences = fence::Fences::from_metadata(&metadata)?;
-        let fence_count = fences.count();
+        let terms = Terms::from_metadata(&metadata)?;
+        let confirmation = terms.confirmation();
         let request_bytes = request.encoded_len();
         let delete = convert::delete_range(request)?;
         let caller = callers::caller(&self.node, &metadata).await?;
         let Applied { revision, reply: Reply::DeleteRange(reply) } =
-            self.write(caller, &extensions, fences, kind(delete), request_bytes).await?
+            self.write(caller, &extensions, terms, kind(delete), request_bytes).await?
         else {
             return Err(status::mismatched_reply());
         };
@@ -265,25 +266,36 @@ impl KvService {
         size.reserve_after_write(&call_memory(&extensions)).await?;
         let response =
             large::respond(size.is_small(), move || convert::delete_range_response(&reply, header));
-        Ok(fence::confirm(fence_count, response.await?))
+        Ok(confirmation.add_to(response.await?))
     }
 
-    /// Proposes `write` for `caller` with `fences`. Rejects it if its encoded request is larger than the
+    /// Proposes `write` for `caller` on these `terms`. Rejects it if its encoded request is larger than the
     /// cluster allows.
     async fn write(
         &self,
         caller: Caller,
         extensions: &http::Extensions,
-        fences: fence::Fences,
+        terms: Terms,
         write: KvWrite,
         request_bytes: usize,
     ) -> Result<Applied, Status> {
         convert::check_size(request_bytes, self.node.limits().max_request_bytes)?;
-        let command = writes::fenced_command(fences, write, client(extensions));
-        match self.node.logins.propose_for(caller, command).await {
+        let is_numbered = terms.number.is_some();
+        if is_numbered && !self.node.replica.supports(RECEIPTS_SINCE) {
+            // The member that has opened the writer may be ahead of this one. Boxed, to keep the future small.
+            Box::pin(self.node.reader.read_barrier()).await?;
+        }
+        let has_room = || self.node.memory_guard.has_room();
+        let command = terms.into_command(write, client(extensions), has_room);
+        match numbered::first_result(self.node.logins.propose_for(caller, command).await) {
+            Err(Failure::Rejected(rejection)) if is_numbered && rejection.is_final() => {
+                let mut status = Status::from(rejection);
+                numbered::mark_final(status.metadata_mut());
+                Err(status)
+            }
             // Writes in flight have made it too large. A retry is checked against their result.
             Ok(Applied { reply: Reply::Busy, .. }) => Err(Failure::TooManyRequests.into()),
-            // Only a call of `Keys` can be too new.
+            // Only a numbered write can be too new.
             Err(failure @ Failure::NotYetSupported) => Err(status::holdfast_status(failure)),
             applied => Ok(applied?),
         }

@@ -48,7 +48,7 @@ impl Lease for LeaseService {
         let caller = callers::caller(&self.node, &metadata).await?;
         let began = Instant::now();
         let Applied { revision, reply: Reply::LeaseGranted { id, ttl_seconds } } =
-            self.grant(caller, LeaseId(request.id), ttl_seconds).await?
+            grant(&self.node, caller, LeaseId(request.id), ttl_seconds).await?
         else {
             return Err(status::mismatched_reply());
         };
@@ -151,27 +151,27 @@ impl LeaseService {
         check_in_steps(leases, collect).await?;
         Ok(readable)
     }
+}
 
-    /// Grants the lease `wanted`, or one with a random id if `wanted` is zero.
-    async fn grant(
-        &self,
-        caller: Caller,
-        wanted: LeaseId,
-        ttl_seconds: i64,
-    ) -> Result<Applied, Failure> {
-        if !wanted.is_none() {
-            let grant = Command::grant(wanted, ttl_seconds);
-            return self.node.logins.propose_for(caller, grant).await;
-        }
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            let id = self.node.new_lease_id();
-            let grant = Command::grant(id, ttl_seconds);
-            match self.node.logins.propose_for(caller.clone(), grant).await {
-                Err(Failure::Rejected(Rejection::LeaseExists(_))) if attempts < ID_ATTEMPTS => {}
-                other => return other,
-            }
+/// Grants the lease `wanted`, or one with a random id if `wanted` is zero.
+pub(super) async fn grant(
+    node: &Node,
+    caller: Caller,
+    wanted: LeaseId,
+    ttl_seconds: i64,
+) -> Result<Applied, Failure> {
+    if !wanted.is_none() {
+        let grant = Command::grant(wanted, ttl_seconds);
+        return node.logins.propose_for(caller, grant).await;
+    }
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        let id = node.new_lease_id();
+        let grant = Command::grant(id, ttl_seconds);
+        match node.logins.propose_for(caller.clone(), grant).await {
+            Err(Failure::Rejected(Rejection::LeaseExists(_))) if attempts < ID_ATTEMPTS => {}
+            other => return other,
         }
     }
 }

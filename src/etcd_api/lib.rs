@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | [`convert`], [`header`] | requests into checked commands, and replies into responses |
 //! | [`audit`] | log lines about changes of members, users and alarms |
-//! | [`writes`], [`fence`], [`contention`], [`range_stream`] | parts of KV |
+//! | [`writes`], [`fence`], [`numbered`], [`contention`], [`range_stream`] | parts of KV |
 //! | [`keep_alive`], [`packed_events`] | parts of Lease and of Watch |
 //! | [`timings`], [`send_times`], [`version`] | their metrics, and the release of etcd that they report |
 
@@ -25,6 +25,7 @@ mod keep_alive;
 pub mod kv;
 pub mod lease;
 pub mod maintenance;
+pub mod numbered;
 mod packed_events;
 mod range_stream;
 pub mod send_times;

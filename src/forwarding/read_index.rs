@@ -37,6 +37,8 @@ pub struct Reader {
     replica: Arc<Replica>,
     waiting: Mutex<Vec<PendingRead>>,
     arrived: Notify,
+    /// When the latest successful round began, on the monotonic clock.
+    confirmed_at: Mutex<Option<Duration>>,
     pub confirmations: Arc<Confirmations>,
     consistency: Arc<ConsistencyCheck>,
 }
@@ -51,6 +53,7 @@ impl Reader {
             replica,
             waiting: Mutex::default(),
             arrived: Notify::new(),
+            confirmed_at: Mutex::default(),
             confirmations,
             consistency,
         }
@@ -64,6 +67,12 @@ impl Reader {
     /// of service.
     pub async fn read_barrier(&self) -> Result<(), Failure> {
         self.read_point().await.map(drop)
+    }
+
+    /// Whether a read barrier that began at most `age` ago has succeeded.
+    pub fn was_up_to_date_within(&self, age: Duration) -> bool {
+        let now = self.replica.clock.monotonic();
+        locked(&self.confirmed_at).is_some_and(|at| now.saturating_sub(at) <= age)
     }
 
     /// Like [`Reader::read_barrier`]. Returns the present cluster time.
@@ -132,6 +141,7 @@ impl Reader {
             }
             match result {
                 Ok(point) => {
+                    *locked(&self.confirmed_at) = Some(started_at);
                     for read in waiting {
                         // Fails if the caller has stopped waiting.
                         let _ = read.send(Ok(point));

@@ -1,7 +1,7 @@
 //! Shows the client of a quiet stream that its member is alive and up to date.
 //!
 //! The pings of HTTP/2 cannot do that, because a proxy answers them itself. So a client that sends the metadata
-//! `holdfast-heartbeat` gets empty messages on the streams that follow keys, locks and elections.
+//! `holdfast-heartbeat` gets empty messages on the streams that follow keys, locks and elections, and on a session that waits.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,6 +17,8 @@ use holdfast_node::Node;
 
 static HEARTBEAT: HeaderName = HeaderName::from_static("holdfast-heartbeat");
 const INTERVAL: Duration = Duration::from_secs(2);
+/// A heartbeat may rely on a read barrier of this age, so thousands of streams need only a few in a second.
+const MAX_AGE: Duration = Duration::from_millis(250);
 
 type Responses<T> = BoxStream<'static, Result<T, Status>>;
 /// A stream keeps one, because postponing it is much cheaper than a new one for each message.
@@ -40,26 +42,43 @@ impl Heartbeat {
 
     /// Adds an empty message after each quiet [`INTERVAL`], once this member has applied all that is committed.
     pub fn add_to<T: Default + Send + 'static>(self, responses: Responses<T>) -> Responses<T> {
+        self.add_while(responses, INTERVAL, || true)
+    }
+
+    /// As [`Heartbeat::add_to`], with another `interval`, and only if `is_wanted` was true after the latest message.
+    pub fn add_while<T: Default + Send + 'static>(
+        self,
+        responses: Responses<T>,
+        interval: Duration,
+        is_wanted: impl Fn() -> bool + Send + 'static,
+    ) -> Responses<T> {
         let Some(node) = self.0 else { return responses };
-        let next = |(mut responses, node, mut timer): (Responses<T>, Arc<Node>, Timer)| async move {
-            let response = tokio::select! {
-                biased;
-                response = responses.next() => response?,
-                () = next_beat(&node, &mut timer) => Ok(T::default()),
-            };
-            timer.as_mut().reset(Instant::now() + INTERVAL);
-            Some((response, (responses, node, timer)))
-        };
-        stream::unfold((responses, node, Box::pin(sleep(INTERVAL))), next).boxed()
+        let state = (responses, node, Box::pin(sleep(interval)), is_wanted);
+        let beating =
+            stream::unfold(state, move |(mut responses, node, mut timer, is_wanted)| async move {
+                let beats = is_wanted();
+                if beats {
+                    timer.as_mut().reset(Instant::now() + interval);
+                }
+                let response = tokio::select! {
+                    biased;
+                    response = responses.next() => response?,
+                    () = next_beat(&node, &mut timer, interval), if beats => Ok(T::default()),
+                };
+                Some((response, (responses, node, timer, is_wanted)))
+            });
+        beating.boxed()
     }
 }
 
-async fn next_beat(node: &Node, timer: &mut Timer) {
+async fn next_beat(node: &Node, timer: &mut Timer, interval: Duration) {
     loop {
         timer.as_mut().await;
-        if Box::pin(node.reader.read_barrier()).await.is_ok() {
+        if node.reader.was_up_to_date_within(MAX_AGE)
+            || Box::pin(node.reader.read_barrier()).await.is_ok()
+        {
             return;
         }
-        timer.as_mut().reset(Instant::now() + INTERVAL);
+        timer.as_mut().reset(Instant::now() + interval);
     }
 }

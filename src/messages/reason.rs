@@ -6,7 +6,7 @@ use tonic::{Code, Status};
 use crate::pb::holdfastpb::Reason;
 
 /// The trailer with the name of the reason.
-const REASON: &str = "holdfast-reason";
+pub const REASON: &str = "holdfast-reason";
 
 pub fn with_reason(mut status: Status, reason: Reason) -> Status {
     status.metadata_mut().insert(REASON, MetadataValue::from_static(reason.as_str_name()));

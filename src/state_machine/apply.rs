@@ -13,6 +13,7 @@ use super::locks::{
     names_request, queue_name,
 };
 use super::notes::Notes;
+use super::receipts::Receipts;
 use super::reserve::Reserve;
 use super::state::PublishedMember;
 use super::{
@@ -75,6 +76,7 @@ impl Machine {
             queues: &mut self.queues,
             places: &mut self.places,
             sessions: &mut self.sessions,
+            receipts: &mut self.receipts,
             members: &mut self.members,
             retired: &self.retired,
             notes: &mut self.notes,
@@ -115,6 +117,7 @@ pub(super) struct Edit<'m> {
     pub(super) queues: &'m mut Queues,
     pub(super) places: &'m mut Places,
     pub(super) sessions: &'m mut Sessions,
+    pub(super) receipts: &'m mut Receipts,
     members: &'m mut BTreeMap<MemberId, PublishedMember>,
     retired: &'m BTreeSet<MemberId>,
     pub(super) notes: &'m mut Notes,
@@ -141,7 +144,10 @@ impl Edit<'_> {
     fn run(&mut self, entry: &CommandEntry) -> Result<Reply, Rejection> {
         let removal = Removal::of(entry);
         match &entry.command {
-            Command::Write(write) => self.run_write(write, removal),
+            Command::Write(write) => match &write.number {
+                Some(number) => self.run_numbered(number, write, removal),
+                None => self.run_write(write, removal),
+            },
             Command::Compact { revision } => self.compact(*revision),
             Command::LeaseGrant { id, ttl_seconds, .. } => self.grant(*id, *ttl_seconds),
             Command::LeaseRevoke { id, .. } => self.revoke(*id, removal),
@@ -204,7 +210,9 @@ impl Edit<'_> {
     }
 
     fn auth_refusal(&self, entry: &CommandEntry) -> Option<Rejection> {
-        self.auth.refusal(entry, self.leases, &|lease| self.is_idle_session_of_another(lease))
+        let is_anothers =
+            |lease| self.is_idle_session_of_another(lease) || self.is_writer_of_another(lease);
+        self.auth.refusal(entry, self.leases, &is_anothers)
     }
 
     fn compact(&mut self, revision: i64) -> Result<Reply, Rejection> {
@@ -222,7 +230,11 @@ impl Edit<'_> {
     }
 
     /// The fences are checked against the state before the write.
-    fn run_write(&mut self, write: &Write, removal: Removal<'_>) -> Result<Reply, Rejection> {
+    pub(super) fn run_write(
+        &mut self,
+        write: &Write,
+        removal: Removal<'_>,
+    ) -> Result<Reply, Rejection> {
         self.check_fences(&write.shared_fences, true)?;
         self.check_fences(&write.fences, false)?;
         match &write.op {
@@ -400,6 +412,7 @@ impl Edit<'_> {
             self.writer.batch().remove(schema::lease_key(id));
             self.effects.push(Effect::LeaseEnded { id });
             self.end_session(id);
+            self.end_receipts(id);
             keys.extend(self.end_detached_places(id, removal));
             keys.extend(lease.keys);
             ended += 1;

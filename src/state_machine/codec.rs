@@ -2,6 +2,7 @@
 //! [`stored_command`] has the forms of the command within an entry.
 
 mod stored_command;
+pub(super) mod stored_receipt;
 
 use std::collections::BTreeSet;
 
@@ -32,6 +33,8 @@ const FORMAT_VERSIONED_COMMAND: u8 = 3;
 const FORMAT_WITH_TRAILER: u8 = 2;
 /// The [`PlaceInfo`] of a session: the registration and the share follow the rest.
 const FORMAT_WITH_SHARE: u8 = 3;
+/// The [`ForcedRelease`] of a session's request: the optional releaser and the request follow the rest.
+const FORMAT_WITH_REQUEST: u8 = 3;
 /// A session, followed by the hash of its login.
 const FORMAT_WITH_LOGIN: u8 = 2;
 /// A session, followed by the hash and the auth revision of its login.
@@ -273,18 +276,27 @@ pub(super) fn decode_claims(bytes: &[u8]) -> Result<BTreeSet<Claim>, Fault> {
 }
 
 pub(super) fn encode_forced(forced: &ForcedRelease) -> Vec<u8> {
-    match &forced.releaser {
-        Some(releaser) => encode_as(FORMAT_WITH_TRAILER, &(forced, releaser), 160),
-        None => encode(forced, 128),
+    match (&forced.releaser, forced.request) {
+        (releaser, Some(request)) => {
+            encode_as(FORMAT_WITH_REQUEST, &(forced, releaser, request), 180)
+        }
+        (Some(releaser), None) => encode_as(FORMAT_WITH_TRAILER, &(forced, releaser), 160),
+        (None, None) => encode(forced, 128),
     }
 }
 
 pub(super) fn decode_forced(bytes: &[u8]) -> Result<ForcedRelease, Fault> {
-    let decoded = match bytes.first() {
-        Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
-            .map(|(forced, releaser)| ForcedRelease { releaser: Some(releaser), ..forced }),
-        _ => decode(bytes),
-    };
+    let decoded =
+        match bytes.first() {
+            Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
+                .map(|(forced, releaser)| ForcedRelease { releaser: Some(releaser), ..forced }),
+            Some(&FORMAT_WITH_REQUEST) => {
+                decode_as(FORMAT_WITH_REQUEST, bytes).map(|(forced, releaser, request)| {
+                    ForcedRelease { releaser, request: Some(request), ..forced }
+                })
+            }
+            _ => decode(bytes),
+        };
     decoded.map_err(|reason| Fault::corrupt("forced release", reason))
 }
 

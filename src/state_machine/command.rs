@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AlarmAction, AuthChange, Claim, ClusterVersion, GivenUpHold, Note, Principal, ReleaseHold,
-    SessionCommand,
+    SessionCommand, WriteNumber,
 };
+use holdfast_base::encoding;
 use holdfast_base::types::{LeaseId, MemberId, Timestamp};
 use holdfast_mvcc::{DeleteRange, Put, Txn};
 
@@ -304,12 +305,15 @@ pub struct Write {
     pub shared_fences: Vec<Fence>,
     /// The caller's address, which is stored if the write creates or ends a place in a queue. It may be empty.
     pub client: String,
+    /// Set if the client may repeat the write.
+    pub number: Option<WriteNumber>,
 }
 
 impl Write {
-    /// A write without fences and without an address.
+    /// A write without fences, an address or a number.
     pub fn new(op: KvWrite) -> Write {
-        Write { op, fences: Vec::new(), shared_fences: Vec::new(), client: String::new() }
+        let (fences, shared_fences) = (Vec::new(), Vec::new());
+        Write { op, fences, shared_fences, client: String::new(), number: None }
     }
 
     /// The fences of both kinds.
@@ -332,6 +336,15 @@ pub enum KvWrite {
     Txn(Txn),
     /// A delete that is refused if its range has a place in a queue, or a record of `once`.
     DeleteData(DeleteRange),
+}
+
+impl KvWrite {
+    /// The CRC-32 of its stored form, so every release computes the same.
+    pub fn checksum(&self) -> u32 {
+        let mut hasher = crc32fast::Hasher::new();
+        encoding::encode_in_pieces(self, |piece| hasher.update(piece));
+        hasher.finalize()
+    }
 }
 
 #[cfg(test)]

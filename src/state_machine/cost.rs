@@ -13,12 +13,15 @@ use std::cell::OnceCell;
 use std::ops::{Add, Deref};
 use std::sync::Arc;
 
+use super::alarm::ROW_BYTES;
+use super::codec::stored_receipt::PAIR_BYTES;
+use super::receipts::MAX_RESPONSE_BYTES;
 use super::{
     Auth, Command, KvWrite, Machine, Principal, RequestRelease, SessionAction, SessionCommand,
     Write,
 };
 use holdfast_base::encoding;
-use holdfast_base::types::LeaseId;
+use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_mvcc::{DeleteRange, Put, Txn, TxnOp, View};
 
 /// The time of a small write. A step is the visit of one key.
@@ -151,7 +154,9 @@ impl<S: CostSource> Estimate<'_, S> {
             SessionAction::Relax(relax) => Cost::rewriting(&relax.key(lease), self.state),
             SessionAction::Close => self.end_of(lease),
             // It visits each place, to find those that wait.
-            SessionAction::Detach => Cost::steps(self.key_count(lease)),
+            SessionAction::Detach { unreported } => {
+                Cost::steps(self.key_count(lease) + unreported.len() as u64 * STEPS_PER_CHANGE)
+            }
             SessionAction::Open { .. }
             | SessionAction::Attach { .. }
             | SessionAction::Leave { .. }
@@ -165,7 +170,55 @@ impl<S: CostSource> Estimate<'_, S> {
             KvWrite::DeleteRange(delete) | KvWrite::DeleteData(delete) => self.delete(delete),
             KvWrite::Txn(txn) => self.txn(txn),
         };
-        self.checks(write.all_fences().count()) + op
+        let receipt = write.number.map_or_else(Cost::default, |_| self.receipt(&write.op));
+        self.checks(write.all_fences().count()) + op + receipt
+    }
+
+    /// The receipt copies the pairs of the response. It adds no `growth_bytes`, because a store without room applies the
+    /// write without it.
+    fn receipt(&self, op: &KvWrite) -> Cost {
+        let returned_bytes = match op {
+            KvWrite::Put(put) => self.returned_by_put(put),
+            KvWrite::DeleteRange(delete) | KvWrite::DeleteData(delete) => {
+                self.returned_by_delete(delete)
+            }
+            KvWrite::Txn(txn) => self.returned_by_txn(txn),
+        };
+        Cost {
+            rebuilt_bytes: ROW_BYTES + returned_bytes.min(MAX_RESPONSE_BYTES),
+            ..Cost::default()
+        }
+    }
+
+    fn returned_by_put(&self, put: &Put) -> u64 {
+        if put.prev_kv { self.pair_bytes(&put.key) } else { 0 }
+    }
+
+    fn returned_by_delete(&self, delete: &DeleteRange) -> u64 {
+        match &delete.range {
+            _ if !delete.prev_kv => 0,
+            KeyRange::One(key) => self.pair_bytes(key),
+            KeyRange::Span { .. } | KeyRange::From(_) => MAX_RESPONSE_BYTES,
+        }
+    }
+
+    fn returned_by_txn(&self, txn: &Txn) -> u64 {
+        let returned = txn.success.iter().chain(&txn.failure).map(|operation| match operation {
+            TxnOp::Range(query) => match &query.range {
+                _ if query.count_only => 0,
+                KeyRange::One(key) if query.revision <= 0 => self.pair_bytes(key),
+                _ => MAX_RESPONSE_BYTES,
+            },
+            TxnOp::Put(put) => self.returned_by_put(put),
+            TxnOp::DeleteRange(delete) => self.returned_by_delete(delete),
+            TxnOp::Txn(nested) => self.returned_by_txn(nested),
+        });
+        returned.map(|bytes| PAIR_BYTES + bytes).sum()
+    }
+
+    fn pair_bytes(&self, key: &[u8]) -> u64 {
+        let value_bytes = self.state.view().get(key).map_or(0, |pair| pair.value().len());
+        PAIR_BYTES + (key.len() + value_bytes) as u64
     }
 
     fn put(&self, put: &Put) -> Cost {
@@ -202,7 +255,8 @@ impl<S: CostSource> Estimate<'_, S> {
     }
 
     fn end_of(&self, lease: LeaseId) -> Cost {
-        Cost::steps(self.key_count(lease) * STEPS_PER_CHANGE) + self.attachment(lease)
+        let receipts = self.state.machine().receipts.count_of(lease) as u64;
+        Cost::steps((self.key_count(lease) + receipts) * STEPS_PER_CHANGE) + self.attachment(lease)
     }
 
     fn request_release(&self, request: &RequestRelease) -> Cost {

@@ -61,7 +61,7 @@ impl Command {
                 | SessionAction::Enter(_)
                 | SessionAction::Leave { .. }
                 | SessionAction::Relax(_)
-                | SessionAction::Detach
+                | SessionAction::Detach { .. }
                 | SessionAction::RememberLogin { .. } => {}
             },
             Command::Compact { .. }

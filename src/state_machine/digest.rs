@@ -173,6 +173,10 @@ fn add_reply(hasher: &mut Hasher, reply: &Reply) {
         }
         Reply::StillClaimed => hasher.number(19),
         Reply::ReleasedByOther => hasher.number(20),
+        Reply::Repeated(receipt) => {
+            hasher.number(21);
+            hasher.number(receipt.stored.len() as u64);
+        }
     }
 }
 
@@ -217,6 +221,7 @@ fn add_rejection(hasher: &mut Hasher, rejection: &Rejection) {
         Rejection::TooManyHolds(max) => (12, *max as i64),
         Rejection::Session(refusal) => (13, *refusal as i64),
         Rejection::NotOnlyData => (14, 0),
+        Rejection::Number(refusal) => (15, *refusal as i64),
     };
     hasher.number(1_000 + kind);
     hasher.number(number as u64);

@@ -69,6 +69,11 @@ impl LeaseTable {
         self.leases.contains_key(&id)
     }
 
+    /// Whether the lease exists and was granted to `user`. With `None`, any user will do.
+    pub(super) fn is_usable_by(&self, id: LeaseId, user: Option<&str>) -> bool {
+        self.terms.get(&id).is_some_and(|terms| user.is_none_or(|user| terms.user() == user))
+    }
+
     pub fn len(&self) -> usize {
         self.leases.len()
     }

@@ -20,6 +20,7 @@
 //! | [`cost`] | what a member must have to spare before it proposes a command |
 //! | [`state`], [`apply`], [`txn`], [`deletion`] | the machine, and the rules of each command |
 //! | [`lease`], [`lease_keys`], [`locks`], [`auth`], [`alarm`], [`notes`], [`table`] | the parts of the state, beside the keys of [`holdfast_mvcc`] |
+//! | [`receipts`] | what lets a client repeat a write |
 //! | [`reserve`] | the locks that a full store still grants |
 //! | [`codec`], [`schema`], [`state_part`], [`tables`], [`snapshot`] | how they are stored and copied |
 //! | [`version`], [`incarnation`], [`restoration`], [`digest`] | what members must agree on |
@@ -40,6 +41,7 @@ mod locks;
 mod notes;
 mod outcome;
 mod properties;
+mod receipts;
 mod reserve;
 mod restoration;
 pub mod schema;
@@ -72,12 +74,14 @@ pub use locks::{
     OWNED_LEASES_SINCE, PackedPlace, PastJob, PastPlace, PlaceChange, PlaceInfo, PlaceRole,
     QueueKey, QueueSize, Registration, Relax, ReleaseHold, ReleaseRequest, Releaser, Removal,
     RemovalCause, RequestStanding, RequestState, RequestSummary, SESSIONS_SINCE, Session,
-    SessionAction, SessionCommand, SessionRejection, Share, Want, has_rw_mutex_before, names_lease,
-    names_request, queue_key, queue_name, queue_range, rw_mutex_of,
+    SessionAction, SessionCommand, SessionRejection, Share, UNREPORTED_GRANTS_SINCE, Want,
+    has_rw_mutex_before, names_lease, names_request, queue_key, queue_name, queue_range,
+    rw_mutex_of,
 };
 pub use notes::{NOTES_SINCE, Note};
 pub use outcome::*;
 pub use properties::{KeyCreator, Operation};
+pub use receipts::{NumberRejection, RECEIPTS_SINCE, Receipt, WriteNumber};
 pub use restoration::{BLIND_BUMP_REVISION, Restoration, TokenDigits};
 pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase, without_history};
 pub use state::{Machine, Position, PublishedMember};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Alarm, AuthRejection, ClusterVersion, SessionRejection};
+use super::{Alarm, AuthRejection, ClusterVersion, NumberRejection, Receipt, SessionRejection};
 use holdfast_base::types::{LeaseId, Release, Timestamp};
 use holdfast_mvcc::{DeleteReply, Event, PutReply, RevisionError, TxnReply};
 
@@ -56,6 +56,8 @@ pub enum Reply {
     StillClaimed,
     /// The place was released by a client that does not own it. The release was recorded.
     ReleasedByOther,
+    /// The numbered write was applied before.
+    Repeated(Receipt),
 }
 
 impl Reply {
@@ -157,6 +159,8 @@ pub enum Rejection {
     Auth(#[from] AuthRejection),
     #[error(transparent)]
     Session(#[from] SessionRejection),
+    #[error(transparent)]
+    Number(#[from] NumberRejection),
 }
 
 impl From<RevisionError> for Rejection {

@@ -142,7 +142,7 @@ fn session_properties(command: &SessionCommand) -> Properties<'_> {
         SessionAction::Leave { .. } => change(Operation::Txn, 0),
         SessionAction::Close => change(Operation::LeaseRevoke, 0),
         SessionAction::Attach { .. }
-        | SessionAction::Detach
+        | SessionAction::Detach { .. }
         | SessionAction::RememberLogin { .. } => Properties::default(),
     }
 }

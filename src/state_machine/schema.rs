@@ -19,6 +19,7 @@
 //! 't'                   the longest TTL of a lock in each recent week
 //! 'u' name              a user
 //! 'v' name              what a user has taken from the reserve for locks
+//! 'w' lease (8) slot (4) the receipt of a numbered write
 //! 'x' member id (8)     a removed member, whose id is never used again
 //! ```
 //!
@@ -26,6 +27,7 @@
 //! values.
 
 use super::locks::Cell;
+use super::receipts::Slot;
 use super::{Alarm, AlarmKind};
 use holdfast_base::types::{LeaseId, MemberId};
 
@@ -49,6 +51,7 @@ pub const SESSION_PREFIX: u8 = b's';
 pub(super) const LONGEST_TTLS_KEY: [u8; 1] = *b"t";
 pub const USER_PREFIX: u8 = b'u';
 pub(super) const RESERVE_PREFIX: u8 = b'v';
+pub(super) const RECEIPT_PREFIX: u8 = b'w';
 pub const RETIRED_PREFIX: u8 = b'x';
 
 /// What the pairs of a table describe. This decides how a start, a backup and a restore treat them.
@@ -56,7 +59,7 @@ pub const RETIRED_PREFIX: u8 = b'x';
 pub enum Subject {
     /// The position in the log. Not part of the machine.
     Raft,
-    /// Members of this cluster, their alarms and sessions, and the history of its locks. A restore drops these pairs.
+    /// Members of this cluster, their alarms, sessions and receipts, and the history of its locks. A restore drops these pairs.
     Members,
     Leases,
     /// A place in a queue. In an image, the pair's key is the prefix and the key of the place.
@@ -74,7 +77,7 @@ pub fn subject(key: &[u8]) -> Option<Subject> {
     match *key.first()? {
         RAFT_PREFIX => Some(Subject::Raft),
         ALARM_PREFIX | PAST_PREFIX | MEMBER_PREFIX | RESERVE_PREFIX | RETIRED_PREFIX
-        | SESSION_PREFIX => Some(Subject::Members),
+        | SESSION_PREFIX | RECEIPT_PREFIX => Some(Subject::Members),
         _ if key == NOTES_KEY || key == LONGEST_TTLS_KEY => Some(Subject::Members),
         LEASE_PREFIX => Some(Subject::Leases),
         CLAIMS_PREFIX | PLACE_PREFIX | CELL_PREFIX => Some(Subject::Place),
@@ -126,6 +129,19 @@ pub fn session_key(lease: LeaseId) -> [u8; 9] {
 /// The inverse of [`session_key`].
 pub fn session_lease(key: &[u8]) -> Option<LeaseId> {
     Some(LeaseId(decode_u64_key(SESSION_PREFIX, key)? as i64))
+}
+
+pub(super) fn receipt_key(lease: LeaseId, slot: Slot) -> [u8; 13] {
+    let mut key = [0; 13];
+    key[..9].copy_from_slice(&encode_u64_key(RECEIPT_PREFIX, lease.0 as u64));
+    key[9..].copy_from_slice(&slot.to_be_bytes());
+    key
+}
+
+/// The inverse of [`receipt_key`].
+pub(super) fn receipt_slot(key: &[u8]) -> Option<(LeaseId, Slot)> {
+    let (key, slot) = key.split_last_chunk()?;
+    Some((LeaseId(decode_u64_key(RECEIPT_PREFIX, key)? as i64), Slot::from_be_bytes(*slot)))
 }
 
 pub fn past_key(number: u64) -> [u8; 9] {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::alarm::Alarms;
 use super::locks::{Cell, LockHistory, PlaceInfo, Places, Queues, Sessions};
 use super::notes::Notes;
+use super::receipts::Receipts;
 use super::reserve::Reserve;
 use super::schema::Subject;
 use super::tables::Layout;
@@ -38,6 +39,7 @@ pub struct Machine {
     pub(super) queues: Queues,
     pub(super) places: Places,
     pub(super) sessions: Sessions,
+    pub(super) receipts: Receipts,
     pub(super) members: BTreeMap<MemberId, PublishedMember>,
     /// The removed members.
     pub(super) retired: BTreeSet<MemberId>,
@@ -133,6 +135,16 @@ impl Machine {
             machine.sessions.by_lease.insert(lease, codec::decode_session(value)?);
             Ok(())
         })?;
+        try_scan::<Fault>(engine, schema::RECEIPT_PREFIX, |key, value| {
+            let lease = machine.receipts.load(key, value)?;
+            if !machine.leases.contains(lease) {
+                return Err(Fault::corrupt(
+                    format!("a receipt of {lease}"),
+                    "its lease is missing",
+                ));
+            }
+            Ok(())
+        })?;
         try_scan::<Fault>(engine, schema::CLAIMS_PREFIX, |key, value| {
             let claims = codec::decode_claims(value)?;
             machine.places.claims.insert(Bytes::copy_from_slice(&key[1..]), claims);
@@ -209,6 +221,7 @@ impl Machine {
             queues: Queues::default(),
             places: Places::default(),
             sessions: Sessions::default(),
+            receipts: Receipts::default(),
             members: BTreeMap::new(),
             retired: BTreeSet::new(),
             notes: Notes::default(),
@@ -410,6 +423,10 @@ impl Machine {
         for (lease, session) in self.sessions.by_lease.sorted() {
             hasher.number(lease.0 as u64);
             hasher.bytes(&codec::encode_session(session));
+        }
+        for ((lease, slot), receipt) in self.receipts.by_slot.sorted() {
+            hasher.bytes(&schema::receipt_key(*lease, *slot));
+            hasher.bytes(&receipt.stored);
         }
         for (key, claims) in self.places.claims.sorted() {
             hasher.bytes(key);

@@ -4,7 +4,7 @@
 
 use tonic::{Code, Status};
 
-use crate::{AuthRejection, Rejection, SessionRejection};
+use crate::{AuthRejection, NumberRejection, Rejection, SessionRejection};
 use holdfast_messages::pb::holdfastpb::Reason;
 use holdfast_messages::reason::own_status;
 
@@ -47,6 +47,18 @@ impl From<Rejection> for Status {
             }
             Rejection::Auth(refusal) => return refusal.into(),
             Rejection::Session(rejection) => return rejection.into(),
+            Rejection::Number(rejection) => {
+                let (code, reason) = match rejection {
+                    NumberRejection::Forgotten => {
+                        (Code::FailedPrecondition, Reason::WriteForgotten)
+                    }
+                    NumberRejection::Overtaken => {
+                        (Code::FailedPrecondition, Reason::WriteOvertaken)
+                    }
+                    NumberRejection::Reused => (Code::InvalidArgument, Reason::BadRequest),
+                };
+                return own_status(code, reason, rejection);
+            }
         };
         Status::new(code, text)
     }

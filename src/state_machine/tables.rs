@@ -9,9 +9,12 @@ use bytes::Bytes;
 
 use super::lease::LeaseTerms;
 use super::locks::{PackedPlace, SessionRow};
+use super::receipts::Slot;
 use super::state::Meta;
 use super::table::{Row, Table};
-use super::{Claim, ClusterVersion, Image, LockTtl, Machine, Pair, codec, schema};
+use super::{
+    Claim, ClusterVersion, ForcedRelease, Image, LockTtl, Machine, Pair, Receipt, codec, schema,
+};
 use holdfast_base::mutant;
 use holdfast_base::types::LeaseId;
 
@@ -26,6 +29,7 @@ pub(super) struct Tables {
     pub longest_recent_ttl: Option<LockTtl>,
     leases: Table<LeaseId, LeaseTerms>,
     sessions: Table<LeaseId, SessionRow>,
+    receipts: Table<(LeaseId, Slot), Receipt>,
     about_members: Arc<[Pair]>,
     places: Table<Bytes, PackedPlace>,
     claims: Table<Bytes, BTreeSet<Claim>>,
@@ -74,6 +78,7 @@ impl Machine {
             longest_recent_ttl: self.longest_recent_ttl(),
             leases: self.leases.terms().clone(),
             sessions: self.sessions.by_lease.clone(),
+            receipts: self.receipts.by_slot.clone(),
             about_members: members.chain(retired).chain(alarms).chain(self.notes.pair()).collect(),
             places: self.places.by_key.clone(),
             claims: self.places.claims.clone(),
@@ -91,7 +96,11 @@ impl Machine {
 impl Tables {
     /// The number of rows that are not encoded yet.
     pub fn rows(&self) -> usize {
-        self.leases.len() + self.sessions.len() + self.places.len() + self.claims.len()
+        self.leases.len()
+            + self.sessions.len()
+            + self.receipts.len()
+            + self.places.len()
+            + self.claims.len()
     }
 
     /// Zero without any session.
@@ -119,6 +128,10 @@ impl Tables {
         }
         pairs.add(self.claims.sorted_rows(), claims_pair);
         pairs.add(self.rest.clone(), Pair::clone);
+        pairs.add(self.sorted_receipts(), |row| {
+            let ((lease, slot), receipt) = &**row;
+            (schema::receipt_key(*lease, *slot).into(), receipt.stored.to_vec())
+        });
         pairs
     }
 
@@ -129,10 +142,11 @@ impl Tables {
                 && *key != schema::LONGEST_TTLS_KEY
                 && !matches!(key.first(), Some(&(schema::PAST_PREFIX | schema::RESERVE_PREFIX)))
         };
-        let saved = |pairs: &[Pair]| pairs.iter().filter(is_saved).cloned().collect();
+        let saved = |pairs: &[Pair]| pairs.iter().filter(is_saved).map(without_request).collect();
         Tables {
             meta: Meta { version: self.meta.version.min(ClusterVersion::FLOOR), ..self.meta },
             sessions: Table::default(),
+            receipts: Table::default(),
             about_members: saved(&self.about_members),
             rest: saved(&self.rest),
             layout: Layout::Portable,
@@ -147,12 +161,28 @@ impl Tables {
         self.leases.sorted_rows()
     }
 
+    fn sorted_receipts(&self) -> Vec<Row<(LeaseId, Slot), Receipt>> {
+        if mutant::is("snapshot-without-receipts") {
+            return Vec::new();
+        }
+        self.receipts.sorted_rows()
+    }
+
     fn sorted_places(&self) -> Vec<Row<Bytes, PackedPlace>> {
         if mutant::is("snapshot-without-labels") {
             return Vec::new();
         }
         self.places.sorted_rows()
     }
+}
+
+/// A backup has no sessions, and the previous release cannot read a forced release that names one.
+fn without_request((key, value): &Pair) -> Pair {
+    if key.first() != Some(&schema::FORCED_PREFIX) {
+        return (key.clone(), value.clone());
+    }
+    let forced = codec::decode_forced(value).expect("this release has encoded it");
+    (key.clone(), codec::encode_forced(&ForcedRelease { request: None, ..forced }))
 }
 
 fn lease_pair(row: &Row<LeaseId, LeaseTerms>) -> Pair {

@@ -37,6 +37,7 @@
 //! | 7 | 0.10.0 | Unlock and Resign end a lease that the server has created; the history explains its expiry (`locks/commands.rs`) |
 //! | | | a key that has left its lease blocks its lock until it is deleted (`locks/registration.rs`) |
 //! | | | the longest TTL of recent locks (`locks/longest_ttl.rs`) |
+//! | | | numbered writes (`receipts.rs`); a Detach frees unreported grants; a forced release names its request |
 //!
 //! `apply` knows every version, because old logs are replayed. All other code knows two: [`ClusterVersion::FLOOR`], and the
 //! newest. `docs/internals/contributing.md` has the rules for a change, and `tests/applied/` fails if one breaks them.

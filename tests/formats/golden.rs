@@ -31,6 +31,7 @@ use holdfast_state_machine::{
     ExpiredLease, Fence, Force, GiveUpCause, GivenUpHold, Join, KvWrite, Machine, Note,
     OLDEST_LOGIN, Origin, PasswordHash, Permission, PermissionKind, Position, Principal, Proclaim,
     Relax, Release, ReleaseHold, RequestRelease, SessionAction, SessionCommand, Want, Write,
+    WriteNumber,
 };
 use openraft::alias::{CommittedLeaderIdOf, StoredMembershipOf};
 use openraft::raft::{
@@ -249,7 +250,7 @@ fn session_commands() -> Vec<(&'static str, Command)> {
         ),
         ("28-session-enter", of(1, SessionAction::Enter(enter))),
         ("28-session-relax", of(1, SessionAction::Relax(relax))),
-        ("28-session-detach", of(1, SessionAction::Detach)),
+        ("28-session-detach", of(1, SessionAction::DETACH)),
         ("28-session-attach", of(2, SessionAction::Attach { client })),
         ("28-session-leave", of(2, SessionAction::Leave { id: 5 })),
         ("28-session-close", of(2, SessionAction::Close)),
@@ -365,7 +366,54 @@ fn entries() -> Vec<(&'static str, CommandEntry)> {
     let grant = Command::LeaseGrant { id: LeaseId(7), ttl_seconds: 60, is_for_lock: true };
     entries.push(("32-lease-grant-for-lock", entry_of(grant)));
     entries.extend(endings().map(|(name, it)| (name, entry_of(it))));
+    let detach = SessionAction::Detach { unreported: vec![5, 300] };
+    let detach = SessionCommand { lease: LeaseId(7), epoch: 1, action: detach };
+    entries.push(("28-session-detach-unreported", entry_of(Command::Session(detach))));
+    entries.push(("34-numbered", entry_of(numbered(1, KvWrite::Put(self::put())))));
     entries
+}
+
+fn numbered(slot: u16, op: KvWrite) -> Command {
+    let (lease, number, checksum) = (LeaseId(7), 300 + u64::from(slot), op.checksum());
+    let number = WriteNumber { lease, number, slot, abandoned: 2, checksum, has_room: slot < 9 };
+    Command::Write(Write { number: Some(number), ..Write::new(op) })
+}
+
+#[test]
+fn receipts_and_the_request_of_a_forced_release() {
+    use holdfast_state_machine::testing::{self, Member, one, put_on};
+
+    let mut member = Member::new();
+    member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
+    session_commands().into_iter().take(2).for_each(|(_, command)| _ = member.ok(command));
+    let forced = Some(Force { by: "ops".to_owned(), reason: "stuck".to_owned() });
+    member.ok(Command::Release(Release { forced, ..Release::new(bytes("lock"), 2) }));
+    let swap = Put { prev_kv: true, ..put_on("k", "v", 7) };
+    let take = DeleteRange { range: one("k"), prev_kv: true };
+    let nested = testing::txn(vec![], vec![TxnOp::DeleteRange(take.clone())], vec![]);
+    let read = TxnOp::Range(Range::all(one("k")));
+    let all =
+        testing::txn(vec![], vec![TxnOp::Put(swap.clone()), read, TxnOp::Txn(nested)], vec![]);
+    let writes = [
+        (0, KvWrite::Put(swap.clone())),
+        (1, KvWrite::Txn(all)),
+        (2, KvWrite::Put(put_on("k", "v", 8))),
+        (3, KvWrite::DeleteRange(take)),
+        (9, KvWrite::Put(swap)),
+    ];
+    writes.into_iter().for_each(|(slot, op)| _ = member.apply(numbered(slot, op)));
+    let mut written = Lines::new();
+    for table in ["f", "w"] {
+        let mut collect = |key: &[u8], value: &[u8]| {
+            let number = written.len() / 2;
+            written.push((format!("{table}-key-{number}"), key.to_vec()));
+            written.push((format!("{table}-value-{number}"), value.to_vec()));
+            true
+        };
+        member.engine.scan(table.as_bytes(), &mut collect).expect("scanned");
+    }
+    assert_eq!(written.len(), 12);
+    compare("stored_receipts.txt", &written);
 }
 
 fn endings() -> [(&'static str, Command); 6] {

@@ -62,6 +62,11 @@ async fn as_member(
 }
 
 impl MemoryGuard {
+    /// Whether the store is below its limit, and no alarm forbids it to grow.
+    pub fn has_room(&self) -> bool {
+        self.has_space(&Command::Tick, Cost { growth_bytes: 1, ..Cost::default() })
+    }
+
     /// Whether [`MemoryGuard::check_space`] accepts `command` at once.
     pub(crate) fn has_space(&self, command: &Command, cost: Cost) -> bool {
         obstacle(&self.replica.shared.space, command, cost.growth_bytes, self.store_limit_bytes())

@@ -89,6 +89,7 @@ impl Meters {
             | Reply::Alarm(_)
             | Reply::AuthChanged { .. }
             | Reply::Done
+            | Reply::Repeated(_)
             | Reply::StillClaimed => {}
         }
     }

@@ -263,7 +263,7 @@ impl Auth {
             Command::Write(write) => access()?.write(write, leases),
             // The session's user is checked in addition, which stands for the rights on the other keys of its lease.
             Command::Session(SessionCommand { lease, action, .. }) => match action {
-                SessionAction::Detach => Ok(()),
+                SessionAction::Detach { .. } => Ok(()),
                 SessionAction::Enter(enter) => {
                     let access = access()?;
                     enter.wants.iter().try_for_each(|want| {

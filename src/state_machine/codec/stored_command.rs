@@ -6,7 +6,7 @@
 //!
 //! | command | forms |
 //! | --- | --- |
-//! | `Write` | `Put`, `DeleteRange` or `Txn`; `Fenced` with fences; `WriteFrom` with an address; `FencedShared` with shared fences |
+//! | `Write` | `Put`, `DeleteRange` or `Txn`; `Fenced` with fences; `WriteFrom` with an address; `FencedShared` with shared fences; `Numbered` |
 //! | `Join` | `JoinWithClaim`; `Enqueue` or `Join` without a claim |
 //! | `Release` | `ReleaseFrom`; `Release` without an address |
 //! | `LeaseRevoke`, `Unlock`, `Leave`, `ReleaseHold` | `Ending`; the form of the same name without an address |
@@ -24,8 +24,8 @@ use crate::{
     ACCOUNTS_SINCE, AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, Command,
     DROP_TOMBSTONES_SINCE, ENDINGS_SINCE, Enter, ExpiredLease, Fence, Force, GivenUpHold, Join,
     KvWrite, LASTING_SESSIONS_SINCE, NOTES_SINCE, Note, OLDEST_LOGIN, OWNERS_SINCE, Proclaim,
-    Relax, Release, ReleaseHold, RequestRelease, SESSIONS_SINCE, SessionAction, SessionCommand,
-    Write,
+    RECEIPTS_SINCE, Relax, Release, ReleaseHold, RequestRelease, SESSIONS_SINCE, SessionAction,
+    SessionCommand, UNREPORTED_GRANTS_SINCE, Write, WriteNumber,
 };
 use holdfast_base::types::{LeaseId, MemberId};
 use holdfast_mvcc::{DeleteRange, Put, Txn};
@@ -35,37 +35,92 @@ enum StoredCommand<'a> {
     Put(Cow<'a, Put>),
     DeleteRange(Cow<'a, DeleteRange>),
     Txn(Cow<'a, Txn>),
-    Compact { revision: i64 },
-    LeaseGrant { id: LeaseId, ttl_seconds: i64 },
-    LeaseRevoke { id: LeaseId },
-    LeaseRenew { ids: Cow<'a, [LeaseId]> },
-    LeaseExpire { term: u64, leases: Cow<'a, [ExpiredLease]> },
+    Compact {
+        revision: i64,
+    },
+    LeaseGrant {
+        id: LeaseId,
+        ttl_seconds: i64,
+    },
+    LeaseRevoke {
+        id: LeaseId,
+    },
+    LeaseRenew {
+        ids: Cow<'a, [LeaseId]>,
+    },
+    LeaseExpire {
+        term: u64,
+        leases: Cow<'a, [ExpiredLease]>,
+    },
     Tick,
     Enqueue(StoredEnqueue<'a>),
-    Leave { key: Cow<'a, Bytes>, create_revision: i64 },
-    Unlock { key: Cow<'a, Bytes> },
-    PublishMember { id: MemberId, name: Cow<'a, str>, client_urls: Cow<'a, [String]> },
+    Leave {
+        key: Cow<'a, Bytes>,
+        create_revision: i64,
+    },
+    Unlock {
+        key: Cow<'a, Bytes>,
+    },
+    PublishMember {
+        id: MemberId,
+        name: Cow<'a, str>,
+        client_urls: Cow<'a, [String]>,
+    },
     Proclaim(Cow<'a, Proclaim>),
     Fenced(StoredWrite<'a>),
     Join(StoredJoin<'a>),
     Release(StoredRelease<'a>),
     RequestRelease(Cow<'a, RequestRelease>),
-    AckReleaseRequest { key: Cow<'a, Bytes>, create_revision: i64 },
+    AckReleaseRequest {
+        key: Cow<'a, Bytes>,
+        create_revision: i64,
+    },
     Alarm(AlarmAction),
     Auth(Cow<'a, AuthChange>),
-    JoinWithClaim { claim: Cow<'a, Claim>, join: JoinKind<'a> },
-    Withdraw { key: Cow<'a, Bytes>, create_revision: i64, claim: Cow<'a, Claim> },
+    JoinWithClaim {
+        claim: Cow<'a, Claim>,
+        join: JoinKind<'a>,
+    },
+    Withdraw {
+        key: Cow<'a, Bytes>,
+        create_revision: i64,
+        claim: Cow<'a, Claim>,
+    },
     ReleaseHold(StoredHold<'a>),
     RaiseVersion(ClusterVersion),
-    WriteFrom { client: Cow<'a, str>, write: StoredWrite<'a> },
-    ReleaseFrom { release: StoredRelease<'a>, lease: LeaseId, client: Cow<'a, str> },
+    WriteFrom {
+        client: Cow<'a, str>,
+        write: StoredWrite<'a>,
+    },
+    ReleaseFrom {
+        release: StoredRelease<'a>,
+        lease: LeaseId,
+        client: Cow<'a, str>,
+    },
     DropTombstones,
-    Session { lease: LeaseId, epoch: u64, action: StoredAction<'a> },
-    FencedShared { shared: Cow<'a, [Fence]>, client: Cow<'a, str>, write: StoredWrite<'a> },
+    Session {
+        lease: LeaseId,
+        epoch: u64,
+        action: StoredAction<'a>,
+    },
+    FencedShared {
+        shared: Cow<'a, [Fence]>,
+        client: Cow<'a, str>,
+        write: StoredWrite<'a>,
+    },
     ExpireRequests(Cow<'a, [(ExpiredLease, u64)]>),
     Note(Cow<'a, Note>),
-    LeaseGrantForLock { id: LeaseId, ttl_seconds: i64 },
+    LeaseGrantForLock {
+        id: LeaseId,
+        ttl_seconds: i64,
+    },
     Ending(Ending<'a>),
+    Numbered {
+        number: WriteNumber,
+        shared: Cow<'a, [Fence]>,
+        client: Cow<'a, str>,
+        write: StoredWrite<'a>,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -138,6 +193,7 @@ enum StoredAction<'a> {
     Close,
     RememberLogin { token_sha256: [u8; 32] },
     RememberLoginAt { token_sha256: [u8; 32], auth_revision: u64 },
+    DetachUnreported { ids: Cow<'a, [u64]> },
 }
 
 impl Command {
@@ -192,6 +248,7 @@ impl StoredCommand<'_> {
             Self::LeaseGrantForLock { .. } => OWNERS_SINCE,
             Self::Ending(Ending::Call { call: EndingCall::Crash { .. }, .. }) => 6,
             Self::Ending(_) => ENDINGS_SINCE,
+            Self::Numbered { .. } => RECEIPTS_SINCE,
         }
     }
 }
@@ -238,6 +295,7 @@ impl StoredAction<'_> {
             | Self::Close => SESSIONS_SINCE,
             Self::RememberLogin { .. } => LASTING_SESSIONS_SINCE,
             Self::RememberLoginAt { .. } => ACCOUNTS_SINCE,
+            Self::DetachUnreported { .. } => UNREPORTED_GRANTS_SINCE,
         }
     }
 }
@@ -320,8 +378,16 @@ impl<'a> From<&'a Command> for StoredCommand<'a> {
 
 impl<'a> StoredCommand<'a> {
     fn write(write: &'a Write) -> Self {
-        let Write { op, fences, shared_fences, client } = write;
+        let Write { op, fences, shared_fences, client, number } = write;
         let write = StoredWrite { fences: fences.into(), op: Borrowed(op) };
+        if let Some(number) = *number {
+            return Self::Numbered {
+                number,
+                shared: shared_fences.into(),
+                client: client.into(),
+                write,
+            };
+        }
         match op {
             _ if !shared_fences.is_empty() => {
                 Self::FencedShared { shared: shared_fences.into(), client: client.into(), write }
@@ -379,7 +445,10 @@ impl<'a> From<&'a SessionAction> for StoredAction<'a> {
             SessionAction::Enter(ref enter) => Self::Enter(Borrowed(enter)),
             SessionAction::Leave { id } => Self::Leave { id },
             SessionAction::Relax(ref relax) => Self::Relax(Borrowed(relax)),
-            SessionAction::Detach => Self::Detach,
+            SessionAction::Detach { ref unreported } if unreported.is_empty() => Self::Detach,
+            SessionAction::Detach { ref unreported } => {
+                Self::DetachUnreported { ids: unreported.into() }
+            }
             SessionAction::Close => Self::Close,
             SessionAction::RememberLogin { token_sha256, auth_revision } => match auth_revision {
                 OLDEST_LOGIN => Self::RememberLogin { token_sha256 },
@@ -410,10 +479,15 @@ impl StoredCommand<'_> {
             Self::Put(put) => Command::put(put.into_owned()),
             Self::DeleteRange(delete) => Command::delete(delete.into_owned()),
             Self::Txn(txn) => Command::txn(txn.into_owned()),
-            Self::Fenced(write) => write.into_command(no_address, Vec::new()),
-            Self::WriteFrom { client, write } => write.into_command(client.into(), Vec::new()),
+            Self::Fenced(write) => write.into_command(no_address, Vec::new(), None),
+            Self::WriteFrom { client, write } => {
+                write.into_command(client.into(), Vec::new(), None)
+            }
+            Self::Numbered { number, shared, client, write } => {
+                write.into_command(client.into(), shared.into(), Some(number))
+            }
             Self::FencedShared { shared, client, write } => {
-                write.into_command(client.into(), shared.into())
+                write.into_command(client.into(), shared.into(), None)
             }
             Self::Compact { revision } => Command::Compact { revision },
             Self::DropTombstones => Command::DropTombstones,
@@ -468,9 +542,14 @@ impl StoredCommand<'_> {
 }
 
 impl StoredWrite<'_> {
-    fn into_command(self, client: String, shared_fences: Vec<Fence>) -> Command {
+    fn into_command(
+        self,
+        client: String,
+        shared_fences: Vec<Fence>,
+        number: Option<WriteNumber>,
+    ) -> Command {
         let (op, fences) = (self.op.into_owned(), self.fences.into());
-        Command::Write(Write { op, fences, shared_fences, client })
+        Command::Write(Write { op, fences, shared_fences, client, number })
     }
 }
 
@@ -530,7 +609,8 @@ impl StoredAction<'_> {
             Self::Enter(enter) => SessionAction::Enter(enter.into_owned()),
             Self::Leave { id } => SessionAction::Leave { id },
             Self::Relax(relax) => SessionAction::Relax(relax.into_owned()),
-            Self::Detach => SessionAction::Detach,
+            Self::Detach => SessionAction::DETACH,
+            Self::DetachUnreported { ids } => SessionAction::Detach { unreported: ids.into() },
             Self::Close => SessionAction::Close,
             Self::RememberLogin { token_sha256 } => {
                 SessionAction::RememberLogin { token_sha256, auth_revision: OLDEST_LOGIN }

@@ -19,6 +19,8 @@ use holdfast_mvcc::Record;
 /// The first cluster version in which a lease that the server has created for a caller of etcd's services belongs to its place:
 /// Unlock and Resign end it, and the history explains its expiry.
 pub const OWNED_LEASES_SINCE: u32 = 7;
+/// The first cluster version in which a forced release names its request, so that an Attach can report it.
+const FORCED_REQUESTS_SINCE: u32 = 7;
 
 impl Edit<'_> {
     pub fn join(&mut self, join: &Join) -> Result<Reply, Rejection> {
@@ -208,6 +210,8 @@ impl Edit<'_> {
         };
         if let Some(force) = forced {
             let info = self.places.by_key.get(record.key());
+            let request = self.places.share(record.key());
+            let request = request.filter(|_| self.version.number >= FORCED_REQUESTS_SINCE);
             let forced = ForcedRelease {
                 name: name.clone(),
                 token: *token,
@@ -217,6 +221,7 @@ impl Edit<'_> {
                 reason: force.reason.clone(),
                 at: self.now,
                 releaser,
+                request: request.map(|(lease, share)| (lease, share.id)),
             };
             self.places.record_release(forced, *self.version, self.writer.batch());
         }

@@ -53,7 +53,7 @@ pub use requests::{Candidacy, HeldPlace, RequestStanding, RequestState, RequestS
 pub use rw_mutex::{has_rw_mutex_before, rw_mutex_of};
 pub use sessions::{
     Enter, LASTING_SESSIONS_SINCE, MAX_SESSION_PLACES, Relax, SESSIONS_SINCE, Session,
-    SessionAction, SessionCommand, SessionRejection, Want,
+    SessionAction, SessionCommand, SessionRejection, UNREPORTED_GRANTS_SINCE, Want,
 };
 pub use shares::Share;
 

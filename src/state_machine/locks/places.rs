@@ -71,6 +71,9 @@ pub struct ForcedRelease {
     /// Set from cluster version 1 on; stored after the other fields.
     #[serde(skip)]
     pub releaser: Option<Releaser>,
+    /// The session and the id of the request that had the place. Set from cluster version 7 on; stored last.
+    #[serde(skip)]
+    pub request: Option<(LeaseId, u64)>,
 }
 
 /// The client that released another client's lock.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{ForcedRelease, PackedPlace, PlaceChange, PlaceInfo, Share, queue_name};
 use crate::Machine;
+use holdfast_base::types::LeaseId;
 use holdfast_base::types::Timestamp;
 use holdfast_mvcc::Record;
 
@@ -188,5 +189,12 @@ impl Machine {
     /// The recorded releases by clients other than the holder, newest first.
     pub fn forced_releases(&self) -> impl Iterator<Item = &ForcedRelease> {
         self.places.forced.iter().rev().map(|(_, forced)| forced)
+    }
+
+    /// The ids and tokens of the requests of a session that other clients have recently removed.
+    pub fn forced_requests(&self, lease: LeaseId) -> impl Iterator<Item = (u64, i64)> {
+        self.forced_releases().filter_map(move |forced| {
+            forced.request.filter(|(of, _)| *of == lease).map(|(_, id)| (id, forced.token))
+        })
     }
 }

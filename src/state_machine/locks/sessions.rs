@@ -25,6 +25,8 @@ use holdfast_base::types::{KeyRange, LeaseId};
 pub const SESSIONS_SINCE: u32 = 2;
 /// The first cluster version in which sessions remember their logins and streams outlive leaders. `version.rs` lists its rules.
 pub const LASTING_SESSIONS_SINCE: u32 = 3;
+/// The first cluster version in which [`SessionAction::Detach`] can free grants.
+pub const UNREPORTED_GRANTS_SINCE: u32 = 7;
 /// The most keys on the lease of a session after an [`Enter`].
 pub const MAX_SESSION_PLACES: usize = 10_000;
 
@@ -54,7 +56,11 @@ pub enum SessionAction {
     },
     Relax(Relax),
     /// The client has closed its stream and has not come back. Until it does, its waiters get no turn.
-    Detach,
+    Detach {
+        /// The requests that the stream of this epoch has last reported as waiting. Only an Attach could report their
+        /// grant, and that would supersede this command. So no work runs under them, and those that are granted end.
+        unreported: Vec<u64>,
+    },
     /// Revokes the lease.
     Close,
     /// Lets the token with this hash use the session, until the user is deleted or the password that was current at
@@ -63,6 +69,11 @@ pub enum SessionAction {
         token_sha256: [u8; 32],
         auth_revision: u64,
     },
+}
+
+impl SessionAction {
+    /// A [`SessionAction::Detach`] that frees no grant.
+    pub const DETACH: SessionAction = SessionAction::Detach { unreported: Vec::new() };
 }
 
 /// Creates all places of a request, or none.
@@ -215,8 +226,13 @@ impl Edit<'_> {
                 false => Err(SessionRejection::UnknownId.into()),
             },
             SessionAction::Relax(relax) => self.relax(lease, relax),
-            SessionAction::Detach => {
+            SessionAction::Detach { unreported } => {
                 self.store_session(lease, Session { is_absent: true, ..session.clone() });
+                for &id in unreported {
+                    if self.has_any_turn(lease, id) {
+                        self.delete_request(lease, id, Removal::EVICTION);
+                    }
+                }
                 if self.version.number >= LASTING_SESSIONS_SINCE {
                     self.remove_blocking_waiters(lease);
                 }
@@ -243,7 +259,7 @@ impl Edit<'_> {
         let session = self.sessions.get(command.lease).filter(|_| self.auth.is_enabled());
         let Some(session) = session else { return Ok(()) };
         match &command.action {
-            SessionAction::Open { .. } | SessionAction::Detach => Ok(()),
+            SessionAction::Open { .. } | SessionAction::Detach { .. } => Ok(()),
             _ if session.user == self.user => Ok(()),
             _ if !session.user.is_empty() => Err(AuthRejection::PermissionDenied.into()),
             SessionAction::Attach { .. } => {
@@ -314,12 +330,16 @@ impl Edit<'_> {
         let places = self.places.shares.places(lease).into_iter();
         let waiting = places.filter(|(_, place)| !self.places.has_slot(&place.row.0));
         for (id, key) in Vec::from_iter(waiting.map(|(id, place)| (id, place.row.0.clone()))) {
-            if self.places.shares.request(lease, id).any(|it| self.places.has_slot(&it.row.0)) {
+            if self.has_any_turn(lease, id) {
                 self.delete_request(lease, id, Removal::EVICTION);
             } else if self.places.is_place(&key) {
                 self.note_changed_queue(queue_name(&key).unwrap_or_default());
             }
         }
+    }
+
+    fn has_any_turn(&self, lease: LeaseId, id: u64) -> bool {
+        self.places.shares.request(lease, id).any(|it| self.places.has_slot(&it.row.0))
     }
 
     /// Whether the user of a session could no longer enter its request `id`.

@@ -70,7 +70,7 @@ pub fn random_command(random: &mut Random, machine: &Machine, id: u64) -> Comman
             let (weight, limit) = terms(random);
             SessionAction::Relax(Relax { id: random.pick(&ids), name: key(name), weight, limit })
         }
-        29 => SessionAction::Detach,
+        29 => SessionAction::DETACH,
         30..=32 => return attach(lease, epoch + 1),
         33 => SessionAction::Close,
         34 | 35 => return open(lease),

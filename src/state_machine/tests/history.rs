@@ -94,7 +94,7 @@ fn places_of_sessions_keep_their_slots_and_an_absent_waiter_is_abandoned() {
         let enter = Enter { id: 1, wants, only_if_free: false, plain_keys: false };
         member.ok(in_session(lease, SessionAction::Enter(enter)));
     }
-    member.ok(in_session(3, SessionAction::Detach));
+    member.ok(in_session(3, SessionAction::DETACH));
     member.ok(in_session(2, SessionAction::Leave { id: 1 }));
     member.ok(in_session(1, SessionAction::Close));
     let rows = past(&member, "n");

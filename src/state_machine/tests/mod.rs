@@ -17,6 +17,7 @@ mod model;
 mod owners;
 mod places;
 mod ranges;
+mod receipts;
 mod replicas;
 mod scrub;
 mod semantics;

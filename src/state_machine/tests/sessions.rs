@@ -167,7 +167,7 @@ fn commands_of_an_older_epoch_have_no_effect() {
     let mut member = with_sessions();
     member.ok(enter(1, 1, &[("n", WRITE)]));
     member.ok(attach(1, 3));
-    let [detach, close] = [SessionAction::Detach, SessionAction::Close].map(|it| command(1, 1, it));
+    let [detach, close] = [SessionAction::DETACH, SessionAction::Close].map(|it| command(1, 1, it));
     for late in [
         enter(1, 2, &[("m", WRITE)]),
         leave(1, 1),
@@ -262,14 +262,47 @@ fn an_absent_session_keeps_what_it_holds_and_its_waiters_until_their_turn() {
     member.ok(enter(2, 2, &[("m", WRITE), ("n", WRITE)]));
     member.ok(enter(3, 1, &[("m", WRITE)]));
     member.ok(enter(3, 2, &[("n", WRITE)]));
-    member.ok(command(2, 1, SessionAction::Detach));
-    member.ok(command(3, 1, SessionAction::Detach));
+    member.ok(command(2, 1, SessionAction::DETACH));
+    member.ok(command(3, 1, SessionAction::DETACH));
     assert_eq!(member.rejected(leave(3, 1)), rejection(SessionRejection::Superseded));
     member.ok(attach(3, 2));
     assert_eq!(standing(&member, 2, 2), Some(RequestStanding::Waiting));
     member.ok(leave(1, 1));
     assert_eq!(member.pairs(), "held/2.1=v m/3.1=v n/3.2=v");
     assert_eq!([holders(&member, "m"), holders(&member, "n")], [["m/3.1"], ["n/3.2"]]);
+}
+
+#[test]
+fn a_detach_frees_only_the_grants_that_were_never_reported_and_only_in_its_epoch() {
+    let mut member = with_sessions();
+    member.ok(enter(1, 1, &[("taken", WRITE)]));
+    for (id, name) in [(1, "reported"), (2, "unreported"), (3, "taken")] {
+        member.ok(enter(2, id, &[(name, WRITE)]));
+    }
+    member.ok(enter(3, 1, &[("unreported", WRITE)]));
+    let detach = |epoch| command(2, epoch, SessionAction::Detach { unreported: vec![2, 3, 9] });
+    member.ok(attach(2, 2));
+    assert_eq!(member.rejected(detach(1)), rejection(SessionRejection::Superseded));
+    member.ok(detach(2));
+    assert_eq!(holders(&member, "reported"), ["reported/2.1"]);
+    assert_eq!(holders(&member, "unreported"), ["unreported/3.1"]);
+    assert_eq!(standing(&member, 2, 3), Some(RequestStanding::Waiting));
+}
+
+#[test]
+fn a_forced_release_names_its_request_except_in_a_backup() {
+    let mut member = with_sessions();
+    member.ok(enter(1, 1, &[("n", WRITE)]));
+    let token = member.apply(enter(2, 5, &[("n", WRITE)])).revision;
+    let forced = Some(Force { by: "ops".to_owned(), reason: "cancelled".to_owned() });
+    member.ok(Command::Release(Release { forced, ..Release::new(key("n"), token) }));
+    member.restart();
+    let forced =
+        |member: &Member, lease| Vec::from_iter(member.machine.forced_requests(LeaseId(lease)));
+    assert_eq!([forced(&member, 1), forced(&member, 2)], [vec![], vec![(5, token)]]);
+    let mut restored = Member::new();
+    restored.install_backup_of(&member);
+    assert_eq!((restored.machine.forced_releases().count(), forced(&restored, 2)), (1, vec![]));
 }
 
 #[test]
@@ -283,7 +316,7 @@ fn an_absent_waiter_keeps_no_other_waiting_in_any_mode() {
             let mut member = with_sessions();
             member.ok(enter(1, 1, &[("n", held)]));
             member.ok(enter(2, 1, waited));
-            let mut commands = [command(2, 1, SessionAction::Detach), enter(3, 1, &[wanted])];
+            let mut commands = [command(2, 1, SessionAction::DETACH), enter(3, 1, &[wanted])];
             commands.rotate_left(usize::from(is_wanted_first));
             commands.into_iter().for_each(|it| _ = member.ok(it));
             assert!(

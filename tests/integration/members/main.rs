@@ -36,6 +36,7 @@ mod probes;
 mod queues;
 mod reads;
 mod releases;
+mod repetitions;
 mod restarts;
 mod retries;
 mod scripted;

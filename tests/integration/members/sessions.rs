@@ -487,6 +487,69 @@ async fn the_waiters_of_a_client_that_is_gone_are_skipped() {
 }
 
 #[tokio::test]
+async fn a_client_that_is_gone_keeps_the_grants_that_it_received_and_no_other() {
+    let members = three().await;
+    for member in &members[..2] {
+        let (mut holder, mut gone) = (Stream::open(&members[0]).await, Stream::open(member).await);
+        let (kept, freed) = (format!("kept{}", gone.lease), format!("freed{}", gone.lease));
+        holder.take(1, &[(&freed, WRITE)]).await;
+        gone.take(1, &[(&kept, WRITE)]).await;
+        gone.queue(2, &[(&freed, WRITE)]).await;
+        holder.queue(2, &[(&freed, WRITE)]).await;
+        let Stream { requests, responses, lease } = gone;
+        drop(requests);
+        // The leader has received the end of the stream once it has renewed a later one through the same member.
+        drop(responses);
+        let mut later = Stream::open(member).await;
+        later.ask(Request::Ping(Ping { id: 1 })).await;
+
+        holder.leave(1).await;
+        assert_eq!(holder.granted().await.id, 2);
+        let (_, states) = Stream::attach(member, "", lease, 2).await.unwrap();
+        assert!(matches!(&states[..], [Response::Granted(Granted { id: 1, .. })]), "{states:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_attach_reports_a_waiter_that_an_operator_has_removed_meanwhile() {
+    let members = three().await;
+    let (mut holder, mut waiter) =
+        (Stream::open(&members[0]).await, Stream::open(&members[1]).await);
+    holder.take(1, &[("n", WRITE)]).await;
+    let (token, lease) = (waiter.queue(4, &[("n", WRITE)]).await, waiter.lease);
+    drop(waiter);
+    let (name, reason) = ("n".into(), "cancelled".to_owned());
+    let force = ForceReleaseRequest { name, token, reason, ..Default::default() };
+    LocksClient::new(members[0].connect().await).force_release(force).await.unwrap();
+    for epoch in [2, 3] {
+        let (_, states) = Stream::attach(&members[2], "", lease, epoch).await.unwrap();
+        let [Response::Lost(lost)] = &states[..] else { panic!("{states:?}") };
+        assert_eq!((lost.id, lost.cause()), (4, Cause::Forced));
+        assert!(lost.reason.contains("cancelled"), "{lost:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_session_that_asks_for_heartbeats_gets_them_while_it_waits() {
+    let members = three().await;
+    let mut holder = Stream::open(&members[0]).await;
+    holder.take(1, &[("n", WRITE)]).await;
+    let (requests, outgoing) = mpsc::unbounded_channel();
+    let mut call = tonic::Request::new(UnboundedReceiverStream::new(outgoing));
+    call.metadata_mut().insert("holdfast-heartbeat", "true".parse().unwrap());
+    let open = Request::Open(Open { owner: "me".into(), ttl_seconds: 600 });
+    requests.send(SessionRequest { request: Some(open) }).unwrap();
+    let responses = LocksClient::new(members[1].connect().await).session(call).await.unwrap();
+    let mut waiter = Stream { requests, responses: responses.into_inner(), lease: 0 };
+    waiter.next().await;
+    waiter.queue(1, &[("n", WRITE)]).await;
+    for _ in 0..2 {
+        let beat = within("a heartbeat", waiter.responses.message()).await.unwrap().unwrap();
+        assert_eq!(beat.response, None);
+    }
+}
+
+#[tokio::test]
 async fn the_backlog_of_forwarded_sessions_does_not_hold_up_another() {
     let members = three().await;
     let mut bystander = Stream::open(&members[1]).await;

@@ -337,7 +337,7 @@ impl Polled {
             let mut closed = self.node.logins.propose_untimed_for(&self.caller, close).await;
             if let Err(Failure::InvalidToken | Failure::Rejected(Rejection::Auth(_))) = closed {
                 // The login has ended meanwhile. This needs none, and keeps a waiter from being granted.
-                let detach = self.command(epoch, SessionAction::Detach);
+                let detach = self.command(epoch, SessionAction::DETACH);
                 closed = self.node.proposer.propose_untimed(None, detach).await;
             }
             match closed {

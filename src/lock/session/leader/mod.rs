@@ -46,6 +46,7 @@ use holdfast_raft::replica::Failure;
 use holdfast_raft::replica::role::Role;
 use holdfast_state_machine::{
     AuthRejection, Enter, Rejection, Reply, RequestSummary, SessionAction, SessionRejection,
+    UNREPORTED_GRANTS_SINCE,
 };
 
 /// A stream is read until its open orders and unsent messages have this size. That is about an Enter for each
@@ -174,10 +175,17 @@ impl<'a> SessionStream<'a> {
         };
         let requests = node.requests(lease);
         let is_granted = |it: &RequestSummary| it.only_holds && known.binary_search(&it.id).is_ok();
-        let reports = Reports::resume(&requests, is_granted);
+        let mut reports = Reports::resume(&requests, is_granted);
         let granted = requests.iter().filter(|it| is_granted(it)).map(|it| it.id).collect();
-        let ids: BTreeSet<u64> =
+        let mut ids: BTreeSet<u64> =
             requests.iter().filter(|it| !is_granted(it)).map(|it| it.id).collect();
+        // A client enters a waiter again if it is just missing. So it must learn that an operator has removed it.
+        for (id, token) in node.replica.machine().forced_requests(lease) {
+            if !reports.contains(id) {
+                reports.add(id, token);
+                ids.insert(id);
+            }
+        }
         Ok(SessionStream {
             node,
             session,
@@ -573,11 +581,10 @@ impl<'a> SessionStream<'a> {
                 () = tokio::time::sleep(due.since(now).max(ABSENT_AFTER / 30)) => {}
             }
         }
-        self.node
-            .proposer
-            .propose(None, self.session.command(SessionAction::Detach))
-            .await
-            .map(drop)
+        let can_free = self.node.replica.supports(UNREPORTED_GRANTS_SINCE);
+        let unreported = if can_free { self.reports.queued() } else { Vec::new() };
+        let detach = self.session.command(SessionAction::Detach { unreported });
+        self.node.proposer.propose(None, detach).await.map(drop)
     }
 }
 

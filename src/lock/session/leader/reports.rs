@@ -8,6 +8,7 @@ use foldhash::HashMap;
 
 use super::loss::{Cause, loss_from_release};
 use super::messages::ToClient;
+use holdfast_base::mutant;
 use holdfast_node::Node;
 use holdfast_state_machine::{Command, RequestStanding, RequestState, RequestSummary};
 
@@ -73,6 +74,15 @@ impl Reports {
     /// Whether a request waits, or has not been read yet.
     pub fn has_waiter(&self) -> bool {
         self.0.values().any(|request| matches!(request.sent, Sent::Nothing | Sent::Queued))
+    }
+
+    /// The requests whose grant this stream has certainly not reported. No earlier one has either, because a grant is final.
+    pub fn queued(&self) -> Vec<u64> {
+        let is_queued = |sent| sent == Sent::Queued || mutant::is("received-grant-freed");
+        let mut ids =
+            Vec::from_iter(self.0.iter().filter(|it| is_queued(it.1.sent)).map(|it| *it.0));
+        ids.sort_unstable();
+        ids
     }
 
     /// The message about the standing of request `id` in `state`, if that is news. `None` as state: it has no places.

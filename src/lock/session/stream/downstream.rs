@@ -2,6 +2,7 @@
 //! leader's part can be dropped at any time.
 
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker, ready};
 
@@ -23,6 +24,8 @@ pub(super) struct Downstream {
     /// Only the two directions of one task share it.
     state: Mutex<State>,
     to_client: mpsc::Sender<Messages<Response>>,
+    /// Whether the client has a waiting request, as of the latest message to it.
+    pub has_waiter: Arc<AtomicBool>,
 }
 
 struct State {
@@ -57,7 +60,7 @@ impl Downstream {
             reader: None,
             turn: None,
         });
-        (Downstream { state, to_client }, responses)
+        (Downstream { state, to_client, has_waiter: Arc::default() }, responses)
     }
 
     /// An empty charge to the client's connection.
@@ -136,6 +139,7 @@ impl Downstream {
         let mut list = Vec::with_capacity(messages.size_hint().0);
         messages.filter_map(|it| it.response).for_each(|it| ledger.on_response(it, &mut list));
         memory.resize(ledger.size_bytes());
+        self.has_waiter.store(ledger.has_waiter(), Ordering::Relaxed);
         if ledger.may_hold() != holding.is_some() {
             *holding = memory.holding().filter(|_| ledger.may_hold());
         }

@@ -28,6 +28,8 @@ pub(super) struct Ledger {
     phase: Phase,
     /// The requests that the client believes to have places, and whether they are granted.
     placed: HashMap<u64, bool>,
+    /// How many of those wait.
+    waiting: usize,
     /// The latest request to release of each, and whether the present leader is about to repeat it.
     asked: BTreeMap<u64, (Asked, bool)>,
     /// The commands that are not answered. Enters are numbered as they arrive.
@@ -64,6 +66,10 @@ impl Ledger {
         matches!(self.phase, Phase::Ending)
             || self.placed.len() > MAX_SEARCHED_PLACES
             || self.placed.values().any(|is_granted| *is_granted)
+    }
+
+    pub fn has_waiter(&self) -> bool {
+        self.waiting > 0
     }
 
     pub fn is_beginning(&self) -> bool {
@@ -187,10 +193,12 @@ impl Ledger {
 
     fn place(&mut self, id: u64, is_granted: Option<bool>) {
         self.answer_enter(id);
-        match is_granted {
+        let was_granted = match is_granted {
             Some(is_granted) => self.placed.insert(id, is_granted),
             None => self.placed.remove(&id).inspect(|_| _ = self.asked.remove(&id)),
         };
+        self.waiting += usize::from(is_granted == Some(false));
+        self.waiting -= usize::from(was_granted == Some(false));
         if self.placed.capacity() > SHRINK_FACTOR * self.placed.len().max(SHRINK_FACTOR) {
             self.placed.shrink_to(2 * self.placed.len());
         }

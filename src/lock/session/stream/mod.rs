@@ -15,6 +15,7 @@ pub mod moves;
 mod trunk;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
@@ -40,6 +41,7 @@ use holdfast_fairness::budget::{CallMemory, Charge};
 use holdfast_fairness::fair;
 use holdfast_grpc::callers;
 use holdfast_grpc::connection::Connection;
+use holdfast_grpc::heartbeat::Heartbeat;
 use holdfast_grpc::status::{self, LockRefusal};
 use holdfast_grpc::stopping::Stopping;
 use holdfast_messages::pb::holdfastpb::{self as pb, Reason};
@@ -51,6 +53,8 @@ use holdfast_raft::replica::role::Role;
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stream waits for the next leader. A failover takes far less, even on members with a tenth of a core.
 const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// A waiter at a frozen member would otherwise miss its grant until its next renewal is late, and block the queue meanwhile.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Marks the end of a stream at a member that follows the next leader. The client can attach over the same connection.
 const ATTACH_HERE: &str = "holdfast-attach-here";
 /// Marks the call of a client that understands Move, and has another address to move to.
@@ -100,6 +104,7 @@ pub(crate) async fn start(
     let connection = Connection::from_extensions(request.extensions());
     connection.memory.count_as_session();
     let address = connection.peer_address();
+    let heartbeat = Heartbeat::of(&request);
     let (metadata, _, requests) = request.into_parts();
     let Credentials { token, certified } = callers::credentials(&metadata);
     let (token, certified) = (token.map(str::to_owned), certified.map(str::to_owned));
@@ -128,6 +133,7 @@ pub(crate) async fn start(
         false => responses.right_stream(),
     };
     let (ended, end) = oneshot::channel();
+    let has_waiter = downstream.has_waiter.clone();
     // The task outlives the client's connection.
     node.clone().replica.spawn(async move {
         let _open = (permit, node.replica.meters().sessions.enter());
@@ -143,7 +149,10 @@ pub(crate) async fn start(
         let _ = ended.send(result);
     });
     // If a message could not be read, the task has taken that for the client's end.
-    Ok(with_end(responses, end).chain(ReceiverStream::new(failure).take(1).map(Err)).boxed())
+    let responses = with_end(responses, end).chain(ReceiverStream::new(failure).take(1).map(Err));
+    Ok(heartbeat.add_while(responses.boxed(), HEARTBEAT_INTERVAL, move || {
+        has_waiter.load(Ordering::Relaxed)
+    }))
 }
 
 /// Connects the client with the leader of `role`, and then with its successors.

@@ -236,7 +236,18 @@ fn session(member: &mut Aging, phase: Phase, number: i64) {
                 of_epoch(1, SessionAction::RememberLogin { token_sha256, auth_revision: 1 }),
                 sessions::relax(lease, id, &name, READ),
                 Command::Write(Write { shared_fences: shared, client: name, ..write }),
-                of_epoch(1, SessionAction::Detach),
+                receipts::numbered(
+                    lease,
+                    1,
+                    number as u16,
+                    KvWrite::DeleteRange(delete(one("none"))),
+                ),
+                of_epoch(
+                    1,
+                    SessionAction::Detach {
+                        unreported: Vec::from_iter((number % 2 == 0).then_some(0)),
+                    },
+                ),
                 sessions::attach(lease, 2),
             ]
         }

@@ -36,6 +36,10 @@ const SINCE: &[(u32, &str)] = &[
     (6, "command Fenced DeleteData"),
     (6, "rejection NotOnlyData"),
     (6, "rejection Session BesideRwMutex"),
+    (7, "command Numbered"),
+    (7, "command Session DetachUnreported"),
+    (7, "reply Repeated"),
+    (7, "rejection Number"),
 ];
 
 /// Defines a function that returns the name of a variant, and the list of all names.
@@ -51,6 +55,7 @@ macro_rules! kinds {
 }
 
 kinds!(command, COMMANDS: Command {
+    Command::Write(Write { number: Some(_), .. }) => "command Numbered",
     Command::Write(write) if !write.shared_fences.is_empty() => "command FencedShared",
     Command::Write(write) if !write.client.is_empty() => "command WriteFrom",
     Command::Write(Write { op: KvWrite::Put(_), fences, .. }) if fences.is_empty() => "command Put",
@@ -112,7 +117,8 @@ kinds!(command, COMMANDS: Command {
     Command::Session(SessionCommand { action: SessionAction::Enter(_), .. }) => "command Session Enter",
     Command::Session(SessionCommand { action: SessionAction::Leave { .. }, .. }) => "command Session Leave",
     Command::Session(SessionCommand { action: SessionAction::Relax(_), .. }) => "command Session Relax",
-    Command::Session(SessionCommand { action: SessionAction::Detach, .. }) => "command Session Detach",
+    Command::Session(SessionCommand { action: SessionAction::Detach { unreported }, .. }) if unreported.is_empty() => "command Session Detach",
+    Command::Session(SessionCommand { action: SessionAction::Detach { .. }, .. }) => "command Session DetachUnreported",
     Command::Session(SessionCommand { action: SessionAction::Close, .. }) => "command Session Close",
     Command::Session(SessionCommand { action: SessionAction::RememberLogin { auth_revision: OLDEST_LOGIN, .. }, .. }) => "command Session RememberLogin",
     Command::Session(SessionCommand { action: SessionAction::RememberLogin { .. }, .. }) => "command Session RememberLoginAt",
@@ -179,6 +185,7 @@ kinds!(reply, REPLIES: Reply {
     Reply::Done => "reply Done",
     Reply::StillClaimed => "reply StillClaimed",
     Reply::ReleasedByOther => "reply ReleasedByOther",
+    Reply::Repeated(_) => "reply Repeated",
 });
 
 kinds!(rejection, REJECTIONS: Rejection {
@@ -202,6 +209,9 @@ kinds!(rejection, REJECTIONS: Rejection {
     Rejection::Session(SessionRejection::TooManyPlaces) => "rejection Session TooManyPlaces",
     Rejection::Session(SessionRejection::NotRelaxed) => "rejection Session NotRelaxed",
     Rejection::Session(SessionRejection::BesideRwMutex) => "rejection Session BesideRwMutex",
+    Rejection::Number(NumberRejection::Forgotten) => "rejection Number Forgotten",
+    Rejection::Number(NumberRejection::Overtaken) => "rejection Number Overtaken",
+    Rejection::Number(NumberRejection::Reused) => "rejection Number Reused",
 });
 
 kinds!(refusal, REFUSALS: AuthRejection {

@@ -23,6 +23,11 @@ pub fn prepare(recorder: &mut Recorder) {
     let by = recorder.by.replace(user("editor", u64::MAX));
     recorder.ok(open(OWNED));
     recorder.ok(enter(OWNED, 1, &[(SHARED, READ)]));
+    if recorder.machine().version().number >= RECEIPTS_SINCE {
+        let op = KvWrite::Put(put("k", "5"));
+        let number = WriteNumber { abandoned: 3, ..receipts::number(OWNED, 5, 0, &op) };
+        recorder.ok(receipts::with_number(number, op));
+    }
     recorder.by = by;
     let (owner, client) = Default::default();
     recorder.ok(sessions::command(
@@ -143,6 +148,14 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
         all.push(enter(OWNED, 9, &[(RW_MUTEX, WRITE)]));
         all.extend([1, OWNED].map(|id| endings::call(crash(LeaseId(id)))));
     }
+    if machine.version().number >= RECEIPTS_SINCE {
+        // Repeated, reused, forgotten, overtaken, and new.
+        for (number, slot, value) in [(5, 0, "5"), (5, 0, ""), (4, 0, ""), (3, 1, ""), (6, 1, "")] {
+            all.push(receipts::numbered(OWNED, number, slot, KvWrite::Put(put("k", value))));
+        }
+        all.extend(writes().into_iter().map(|write| receipts::numbered(OWNED, 6, 0, write)));
+        all.push(sessions::command(OWNED, 1, SessionAction::Detach { unreported: vec![1] }));
+    }
     all
 }
 
@@ -183,7 +196,7 @@ fn of_session(machine: &Machine, lease: i64) -> Vec<Command> {
         leave(lease, 1),
         leave(lease, 2),
         relax(lease, 1, SHARED, (1, 3)),
-        of(SessionAction::Detach),
+        of(SessionAction::DETACH),
         of(SessionAction::Close),
         Command::revoke(LeaseId(lease)),
         Command::Write(from(fences.clone(), write())),

@@ -20,7 +20,7 @@ pub fn run(run: &mut Run) {
     for number in 0..count {
         run.apply(Command::put(put_on(&keys.name(number), &value, lease.0)));
     }
-    for kind in 0..16 {
+    for kind in 0..20 {
         keys.next = 0;
         let write = match kind % 4 {
             0 => KvWrite::Put(keys.put(run)),
@@ -28,7 +28,7 @@ pub fn run(run: &mut Run) {
             2 => KvWrite::DeleteRange(keys.delete(run)),
             _ => KvWrite::DeleteData(keys.delete(run)),
         };
-        let command = wrapped(run, write, kind / 4);
+        let command = wrapped(run, write, kind / 4, lease);
         run.apply(command);
     }
     run.apply(Command::LeaseRenew { ids: vec![lease] });
@@ -42,14 +42,21 @@ pub fn run(run: &mut Run) {
     run.apply(end);
 }
 
-/// `op` in one of the four stored forms of a write.
-fn wrapped(run: &mut Run, op: KvWrite, form: usize) -> Command {
+/// `op` in one of the five stored forms of a write.
+fn wrapped(run: &mut Run, op: KvWrite, form: usize, lease: LeaseId) -> Command {
     let (client, write) = (run.text(64), Write::new(op));
     Command::Write(match form {
         0 => write,
         1 => Write { fences: vec![held_lock(run)], ..write },
         2 => Write { client, ..write },
-        _ => Write { shared_fences: vec![held_lock(run)], client, ..write },
+        3 => Write { shared_fences: vec![held_lock(run)], client, ..write },
+        _ => {
+            let id = run.id();
+            Write {
+                number: Some(receipts::number(lease.0, id as u64, id as u16, &write.op)),
+                ..write
+            }
+        }
     })
 }
 

@@ -175,6 +175,9 @@ impl Run {
         let bytes = cost.entry_bytes.max(cost.growth_bytes) + cost.rebuilt_bytes;
         // Each put may create a place, and a command one more row.
         let row_bytes = ROW_BYTES * (outcome.events.len() as u64 + 1);
+        // A receipt needs no room, because a full store applies its write without it.
+        let is_numbered = matches!(entry.command, Command::Write(Write { number: Some(_), .. }));
+        let row_bytes = row_bytes + if is_numbered { cost.rebuilt_bytes } else { 0 };
         // The buffer that doubles takes up to twice the memory that is kept free, but touches no more.
         let step_bytes = cost.steps * BYTES_PER_STEP;
         for (what, measured, counted) in [

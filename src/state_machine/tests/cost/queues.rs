@@ -114,13 +114,16 @@ pub fn sessions(run: &mut Run) {
     run.apply(relax(writer, 1, &name, READ));
     ask_for_release(run, &key(&name), 0);
     run.apply(leave(writer, 1));
-    run.apply(command(readers, 1, SessionAction::Detach));
+    run.apply(command(readers, 1, SessionAction::DETACH));
     run.apply(attach(readers, 2));
+    let unreported = Vec::from_iter((1..=count as u64).step_by(3));
+    run.apply(command(readers, 2, SessionAction::Detach { unreported }));
+    run.apply(attach(readers, 3));
     if run.random.one_in(2) {
         run.member.at += 100_000;
         let lease = workloads::expired(run, LeaseId(readers));
         run.apply(Command::ExpireRequests((1..=count as u64 / 2).map(|id| (lease, id)).collect()));
     } else {
-        run.apply(command(readers, 2, SessionAction::Close));
+        run.apply(command(readers, 3, SessionAction::Close));
     }
 }

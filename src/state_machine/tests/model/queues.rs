@@ -86,6 +86,7 @@ impl Model {
                         reason: reason.clone(),
                         at: Timestamp(self.now),
                         releaser: None,
+                        request: None,
                     });
                 }
                 self.delete_place(work, &Bytes::copy_from_slice(record.key()));

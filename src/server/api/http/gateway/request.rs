@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use holdfast_etcd_api::fence::{FENCE, FENCE_BINARY, SHARED_FENCE, SHARED_FENCE_BINARY};
+use holdfast_etcd_api::numbered::WRITE;
 use holdfast_grpc::call_metrics::timeout;
 use holdfast_grpc::connection::call_memory;
 use holdfast_grpc::large;
@@ -104,7 +105,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
             // The transport sets these headers itself.
             Some(name) if name.starts_with("grpc-") => continue,
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
-            None if [FENCE, FENCE_BINARY, SHARED_FENCE, SHARED_FENCE_BINARY, OWNER]
+            None if [FENCE, FENCE_BINARY, SHARED_FENCE, SHARED_FENCE_BINARY, OWNER, WRITE]
                 .contains(&name.as_str()) =>
             {
                 Some(name.clone())

@@ -10,6 +10,7 @@ use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, WWW_AUTHENTICATE};
 use http::{HeaderMap, StatusCode};
 use tonic::{Code, Status};
 
+use holdfast_etcd_api::numbered::WRITE_FINAL;
 use holdfast_grpc::large;
 use holdfast_grpc::status;
 use holdfast_messages::pb::holdfastpb::Reason;
@@ -88,6 +89,7 @@ pub async fn stream(
 pub fn from_status(status: &Status) -> Response {
     let mut response =
         (http_status(status), json_header(), Body::from(error(status))).into_response();
+    pass_own(status.metadata().as_ref(), response.headers_mut());
     if response.status() == StatusCode::UNAUTHORIZED
         && let Ok(reason) = HeaderValue::from_str(status.message())
     {
@@ -125,7 +127,16 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
         let name = HeaderName::try_from(format!("grpc-metadata-{name}"));
         passed.append(name.expect("a prefixed header name is valid"), value.clone());
     }
+    pass_own(headers, &mut passed);
     passed
+}
+
+/// Passes on, without a prefix, the metadata by which a client decides whether to repeat a write.
+fn pass_own(metadata: &HeaderMap, headers: &mut HeaderMap) {
+    for name in [WRITE_FINAL, reason::REASON] {
+        headers
+            .extend(metadata.get(name).map(|value| (HeaderName::from_static(name), value.clone())));
+    }
 }
 
 fn http_status(status: &Status) -> StatusCode {
