@@ -24,11 +24,13 @@ import (
 // A member grants every request at once. Request ids must stay below 16,384.
 type member struct {
 	*httptest.Server
-	// others answers all calls except Session.
-	others         http.HandlerFunc
-	leaves, closes atomic.Int64
-	mu             sync.Mutex
-	stream         http.ResponseWriter
+	// others answers the calls that ServeHTTP does not.
+	others                                         http.HandlerFunc
+	leaves, closes, probes, openedWriters, revokes atomic.Int64
+	// Without a quorum, probes get no answer. Without writers, it is a member of 0.9.0.
+	lacksQuorum, hasWriters atomic.Bool
+	mu                      sync.Mutex
+	stream                  http.ResponseWriter
 }
 
 func field(number byte, content ...byte) []byte {
@@ -56,13 +58,40 @@ func (m *member) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Grpc-Status", "9")
 		return
 	}
-	if r.URL.Path != wire.SessionMethod {
+	switch r.URL.Path {
+	case wire.SessionMethod:
+		m.serveSession(w, r)
+	case wire.RangeMethod:
+		if m.probes.Add(1); m.lacksQuorum.Load() {
+			<-r.Context().Done()
+		} else {
+			answer(w, nil)
+		}
+	case wire.OpenWriterMethod:
+		if m.openedWriters.Add(1); m.hasWriters.Load() {
+			answer(w, []byte{0x08, 9, 0x10, 127})
+		} else {
+			refuse(w, "12", "unknown method OpenWriter for service holdfast.v1.Keys")
+		}
+	case wire.LeaseRevokeMethod:
+		m.revokes.Add(1)
+		answer(w, nil)
+	default:
 		m.others(w, r)
-		return
 	}
+}
+
+func (m *member) serveSession(w http.ResponseWriter, r *http.Request) {
 	m.mu.Lock()
 	m.stream = w
 	m.mu.Unlock()
+	defer func() {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		if m.stream == w {
+			m.stream = httptest.NewRecorder()
+		}
+	}()
 	for head := make([]byte, 5); ; {
 		if _, err := io.ReadFull(r.Body, head); err != nil {
 			return
@@ -72,7 +101,7 @@ func (m *member) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 		switch request[0] >> 3 {
-		case 1: // Open, answered with lease 7 and a TTL of 127 s
+		case 1, 2: // Open or Attach, answered with lease 7 and a TTL of 127 s
 			m.send(field(1, 0x08, 7, 0x18, 127))
 		case 3:
 			m.send(field(2, request[2:]...))
@@ -236,7 +265,7 @@ func TestCloseAmidAllKindsOfCallsLeavesNoGoroutine(t *testing.T) {
 	eventually(t, func() bool { return runtime.NumGoroutine() <= before })
 }
 
-func TestOnlyReadsAreRepeatedAfterAnUnknownOutcome(t *testing.T) {
+func TestWithoutNumbersOnlyReadsAreRepeatedAfterAnUnknownOutcome(t *testing.T) {
 	var calls atomic.Int64
 	m := startMember(t, func(w http.ResponseWriter, _ *http.Request) {
 		switch calls.Add(1) {

@@ -16,6 +16,9 @@ import (
 // defaultDrain leaves 3 of the 10 s of docker stop to stop the remaining work and to revoke the lease.
 const defaultDrain = 7 * time.Second
 
+// maxWriterClose limits the wait for a lease that holds no lock.
+const maxWriterClose = 2500 * time.Millisecond
+
 // Close lets running work of a [Once] finish for up to 7 s, and then ends the contexts of all holds with [ErrClosed].
 // When all work has returned and every [Held] is released, it revokes the lease. Call it before the process exits, so
 // that no lock stays taken for a TTL.
@@ -106,10 +109,16 @@ func (c *Client) shutDown() error {
 	ended := make(chan error, 1)
 	go func() {
 		ctx := context.Background()
-		err := cmp.Or(
-			s.await(ctx, anyHandle, forever, func() bool { return len(s.holds) == 0 }),
-			s.await(ctx, anyHandle, c.config.Timeout, func() bool { return s.halted }),
-		)
+		err := s.await(ctx, anyHandle, forever, func() bool { return len(s.holds) == 0 })
+		writerClosed := make(chan struct{})
+		go func() {
+			defer close(writerClosed)
+			ctx, cancel := context.WithTimeout(ctx, min(c.config.Timeout/2, maxWriterClose))
+			defer cancel()
+			c.cluster.CloseWriter(ctx)
+		}()
+		err = cmp.Or(err, s.await(ctx, anyHandle, c.config.Timeout, func() bool { return s.halted }))
+		<-writerClosed
 		s.halt()
 		redirect.Forget(c)
 		ended <- cmp.Or(s.stopErr, err)

@@ -61,8 +61,7 @@ type Config struct {
 	// overdue, the lease is not renewed, so that a stuck process loses all its locks.
 	Watchdog time.Duration
 
-	// DialTimeout limits each attempt to connect to a member. The default is 2 s. Where several members are tried at
-	// once, as for the session, a TLS handshake may take longer.
+	// DialTimeout limits each attempt to open a TCP connection to a member. The default is 2 s.
 	DialTimeout time.Duration
 	// Timeout is how long calls that do not wait for a lock keep trying members. The default is 5 s.
 	Timeout time.Duration
@@ -202,7 +201,7 @@ func (c Config) passwords() (*password.Source, error) {
 	return password.FromFile(c.PasswordFile)
 }
 
-// patience is how long one member may take, so that a call has time to try another.
+// patience is how long the start and an inquiry wait for an address to name its cluster.
 func (c Config) patience() time.Duration {
 	return max(c.Timeout/5*2, 2*time.Second)
 }

@@ -22,7 +22,8 @@ func (c *Client) Election(name, value string) Election {
 // Lead campaigns, and runs work in each term. The token of the [Held] is the term.
 //
 // If the leadership is lost, or another client asks for it, the context of work ends with [ErrLost] or [ErrAsked] as
-// its cause. When work has returned, Lead discards its result and campaigns again, behind the other candidates.
+// its cause. When work has returned, Lead discards its result and campaigns again, behind the other candidates. It also
+// does so, after a second, if work returns an error that matches [ErrUnavailable].
 //
 // If work returns for any other reason, Lead resigns and returns its result. Lead also returns when ctx ends, when
 // the client is closed, and when the cluster refuses the candidacy. It outlasts outages and alarms.

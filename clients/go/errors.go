@@ -1,6 +1,7 @@
 package holdfast
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
@@ -23,7 +24,8 @@ var (
 	ErrStale = errors.New("holdfast: stale fencing token")
 	// ErrUnavailable means that no member has completed a call in time.
 	ErrUnavailable = errors.New("holdfast: the cluster is unavailable")
-	// ErrOutcomeUnknown is the [ErrUnavailable] of a write that was sent: it may have taken effect, or may still do so.
+	// ErrOutcomeUnknown is the [ErrUnavailable] of a write whose time or lock has ended after it was sent. It may have taken
+	// effect, or may still do so, but not after a later write of this client. That last promise needs cluster version 7.
 	ErrOutcomeUnknown = fmt.Errorf("%w: the write may or may not take effect", ErrUnavailable)
 	// ErrStillHeld means that [Client.Close] has waited in vain for work, which keeps its lock until it returns.
 	ErrStillHeld = errors.New("holdfast: a lock was not released")
@@ -124,10 +126,25 @@ func fromRefusal(wants []wire.Want, refused wire.Refused) error {
 	return fmt.Errorf("%w: %q: %s", kind, wants[0].Name, strings.TrimPrefix(refused.Message, "holdfast: "))
 }
 
+// fromDoubt returns the error of a write that may have been applied. It names its cause without matching it, because
+// ErrStale and ErrClosed promise that nothing has changed.
+func fromDoubt(cause error) error {
+	if cause == context.Canceled || cause == context.DeadlineExceeded {
+		return cause
+	}
+	if failure, ok := cause.(*rpc.Error); ok {
+		return fmt.Errorf("%w: %w", ErrOutcomeUnknown, failure)
+	}
+	return fmt.Errorf("%w: %v", ErrOutcomeUnknown, cause)
+}
+
 // fromCall translates an error of package rpc.
 func fromCall(err error) error {
 	if err == rpc.ErrClosed {
 		return ErrClosed
+	}
+	if doubt, ok := err.(rpc.Doubt); ok {
+		return fromDoubt(doubt.Cause)
 	}
 	failure, ok := err.(*rpc.Error)
 	if !ok {
@@ -135,8 +152,6 @@ func fromCall(err error) error {
 	}
 	kind := ErrRefused
 	switch {
-	case failure.InDoubt:
-		kind = ErrOutcomeUnknown
 	case failure.Transient():
 		kind = ErrUnavailable
 	case failure.Code == rpc.Unauthenticated:

@@ -23,8 +23,8 @@ func (h *Held) Get(ctx context.Context, key string) (value string, found bool, e
 // Put writes a key if the lock is still held when the cluster applies the write, and fails with [ErrStale] otherwise.
 // Any holder passes, also of a read lock or a semaphore.
 //
-// A write whose outcome is unknown is not repeated, and fails with [ErrOutcomeUnknown]. Cancelled work can still save its
-// state during [Config.Grace], with a context from [context.WithoutCancel].
+// It is repeated like [Client.Put], and fails with [ErrOutcomeUnknown] if the lock is lost meanwhile. Cancelled work can still
+// save its state during [Config.Grace], with a context from [context.WithoutCancel].
 func (h *Held) Put(ctx context.Context, key, value string) error {
 	return h.lock.client.put(ctx, h.fenced, key, value)
 }
@@ -46,8 +46,7 @@ func (h *Held) Proclaim(ctx context.Context, value string) error {
 	if h.shared || h.lock.wants[0].Limit != 1 {
 		return invalid("%q is not held exclusively", h.name())
 	}
-	request := wire.EncodeProclaim(h.name(), h.Token, value)
-	_, _, err := h.call(ctx, rpc.Call{Method: wire.ProclaimMethod, Request: request})
+	_, err := h.callWithFences(ctx, rpc.Call{Method: wire.PutMethod, Request: wire.EncodeValueChange(h.key, value)})
 	return err
 }
 
@@ -55,6 +54,11 @@ func (h *Held) Proclaim(ctx context.Context, value string) error {
 func (h *Held) fenced(ctx context.Context, call rpc.Call) ([]byte, error) {
 	h.fencing.RLock()
 	defer h.fencing.RUnlock()
+	return h.callWithFences(ctx, call)
+}
+
+// callWithFences needs fencing.
+func (h *Held) callWithFences(ctx context.Context, call rpc.Call) ([]byte, error) {
 	call.Metadata = http.Header{}
 	for _, want := range h.lock.wants {
 		call.Metadata.Add(fence(want.Name, h.Token, h.shared || want.Limit > 1))
@@ -89,8 +93,13 @@ func (h *Held) call(ctx context.Context, call rpc.Call) ([]byte, http.Header, er
 		return nil, nil, err
 	}
 	response, metadata, err := s.cluster.Call(ctx, call)
-	if err = fromCall(err); errors.Is(err, ErrStale) {
+	_, isInDoubt := err.(rpc.Doubt)
+	var failure *rpc.Error
+	if err = fromCall(err); errors.Is(err, ErrStale) || errors.As(err, &failure) && failure.Stale() {
 		s.lockAndStep(protocol.Stale{Handle: h.handle})
+	}
+	if isInDoubt && err == context.Canceled && errors.Is(context.Cause(ctx), ErrLost) {
+		err = fmt.Errorf("%w: %q is lost (%w)", ErrOutcomeUnknown, h.name(), err)
 	}
 	return response, metadata, err
 }

@@ -14,6 +14,9 @@ import (
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
+// maxTryRelease outlasts the failure of one member.
+const maxTryRelease = 3 * time.Second
+
 // A Held is one acquisition of a lock. Its methods are safe for concurrent use.
 type Held struct {
 	// Token is the fencing token. It is higher than that of every earlier holder of these names.
@@ -26,6 +29,8 @@ type Held struct {
 
 	lock   Lock
 	handle protocol.Handle
+	// key is that of the first queue entry.
+	key string
 	// outer is the hold from whose context the caller's derives, or nil.
 	outer  *Held
 	ctx    context.Context
@@ -133,9 +138,20 @@ func (h *Held) Valid() bool {
 	return h.Err() == nil
 }
 
-// Release frees the lock, without waiting for the cluster. It returns an error only if the lock was lost or the
-// client was closed before. Further calls return the same result.
+// Release frees the lock in the background, which [Held.WaitReleased] awaits. After a try, Release itself waits for up to
+// 3 s, so that the next try of any process finds the lock free.
+//
+// It returns an error only if the lock was lost or the client was closed before. Further calls return the same result.
 func (h *Held) Release() error {
+	isFirst, err := h.release()
+	if isFirst && h.lock.wait == 0 {
+		// The work is done, and the release continues in any case.
+		_ = h.awaitRelease(context.Background(), maxTryRelease)
+	}
+	return err
+}
+
+func (h *Held) release() (isFirst bool, err error) {
 	s := h.lock.client.session
 	s.mu.Lock()
 	if !h.released {
@@ -149,10 +165,10 @@ func (h *Held) Release() error {
 	h.cancelNow()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.holds[h.handle] != nil {
+	if isFirst = s.holds[h.handle] != nil; isFirst {
 		s.release(h)
 	}
-	return h.err
+	return isFirst, h.err
 }
 
 // cancelNow completes the end of the context, if that is decided. The caller must not have the session's mutex.
@@ -169,8 +185,12 @@ func (h *Held) cancelNow() {
 // WaitReleased waits until the cluster has carried out the release, so that other processes can find the lock free.
 // Call it after [Held.Release] or [Lock.Do]. It fails with [ErrUnavailable] after [Config.Timeout].
 func (h *Held) WaitReleased(ctx context.Context) error {
+	return h.awaitRelease(ctx, h.lock.client.config.Timeout)
+}
+
+func (h *Held) awaitRelease(ctx context.Context, limit time.Duration) error {
 	s := h.lock.client.session
-	return s.await(ctx, h.handle, s.config.Timeout, func() bool { return !s.machine.Placed(h.handle) })
+	return s.await(ctx, h.handle, limit, func() bool { return !s.machine.Placed(h.handle) })
 }
 
 // OnLost calls abort in a goroutine of its own, with the cause, if [Held.Context] ends before the release: after a loss,
@@ -299,6 +319,7 @@ func (h *Held) grant(granted wire.Granted) {
 		for _, held := range granted.Places {
 			if held.Name == want.Name {
 				place.Slot, place.Floor = int(held.Slot), held.Floor
+				h.key = cmp.Or(h.key, held.Key)
 			}
 		}
 		h.Places = append(h.Places, place)

@@ -70,7 +70,7 @@ func (c *Client) Members(ctx context.Context, group string) ([]string, error) {
 }
 
 func (c *Client) readLock(ctx context.Context, name string) (wire.Lock, error) {
-	response, err := c.call(ctx, rpc.Call{Method: wire.GetLockMethod, Request: wire.EncodeWatch(name), ReadOnly: true})
+	response, err := c.call(ctx, rpc.Call{Method: wire.GetLockMethod, Request: wire.EncodeWatch(name), IsIdempotent: true})
 	if err != nil {
 		return wire.Lock{}, err
 	}

@@ -21,7 +21,7 @@ const (
 	// is mostly latency, which a smaller one would not cure.
 	maxPageKeys                = 10000
 	minPageBytes, maxPageBytes = 32 << 10, 2 << 20
-	// pageTime is half of the shortest limit for a read.
+	// pageTime is half of the time after which a read may be sent again.
 	pageTime = time.Second
 	// A page has at most so many times the keys of the previous one: at first, and after a failure.
 	firstGrowth, cautiousGrowth = 8, 2
@@ -53,7 +53,8 @@ func (c *Client) Get(ctx context.Context, key string) (value string, found bool,
 	return get(ctx, c.call, key)
 }
 
-// Put writes a key. A write is never repeated: after [ErrOutcomeUnknown] or the end of ctx, it may still take effect.
+// Put writes a key. If a member fails, it is repeated at another, and takes effect once. That needs cluster version 7.
+// After [ErrOutcomeUnknown] or the end of ctx, it may still take effect.
 func (c *Client) Put(ctx context.Context, key, value string) error {
 	return c.put(ctx, c.call, key, value)
 }
@@ -131,7 +132,7 @@ func needing(err error, right string, names ...string) error {
 }
 
 func get(ctx context.Context, via caller, key string) (string, bool, error) {
-	response, err := via(ctx, rpc.Call{Method: wire.TxnMethod, Request: wire.EncodeGet(key), ReadOnly: true})
+	response, err := via(ctx, rpc.Call{Method: wire.TxnMethod, Request: wire.EncodeGet(key), IsIdempotent: true})
 	if err != nil {
 		return "", false, needing(err, "read on the key", key)
 	}
@@ -167,7 +168,7 @@ func (c *Client) transact(ctx context.Context, via caller, txn Txn) (bool, error
 	written := slices.AppendSeq(slices.Clone(txn.Delete), maps.Keys(txn.Put))
 	return c.published.overwrite(ctx, written, func() (bool, error) {
 		request := wire.EncodeTxn(txn.Expect, txn.Absent, txn.Put, txn.Delete)
-		response, err := via(ctx, rpc.Call{Method: wire.TxnMethod, Request: request})
+		response, err := via(ctx, rpc.Call{Method: wire.TxnMethod, Request: request, IsIdempotent: len(written) == 0})
 		if err != nil {
 			touched := slices.AppendSeq(slices.Concat(written, txn.Absent), maps.Keys(txn.Expect))
 			return false, needing(err, "readwrite on the keys", touched...)
@@ -228,7 +229,7 @@ func fittingKeys(keys, sizeBytes int, took time.Duration) int {
 }
 
 func (c *Client) page(ctx context.Context, request []byte) (wire.Page, error) {
-	response, err := c.call(ctx, rpc.Call{Method: wire.RangeMethod, Request: request, ReadOnly: true})
+	response, err := c.call(ctx, rpc.Call{Method: wire.RangeMethod, Request: request, IsIdempotent: true})
 	if err != nil {
 		return wire.Page{}, err
 	}

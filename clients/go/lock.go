@@ -19,7 +19,9 @@ const (
 	maxRequestBytes = 1 << 20
 	// overloadPause is how long a loop waits after a member has refused it for overload or an alarm.
 	overloadPause = 250 * time.Millisecond
-	forever       = time.Duration(math.MaxInt64)
+	// restartPause keeps work that ends at once from loading the cluster.
+	restartPause = time.Second
+	forever      = time.Duration(math.MaxInt64)
 )
 
 // A role decides whether a long wait is logged, and whether a drain lets the work finish.
@@ -106,7 +108,7 @@ func (l Lock) Wait(limit time.Duration) Lock {
 }
 
 // Try returns a lock that fails with [ErrBusy] unless it is free. Without a response from the cluster, it fails with
-// [ErrUnavailable] after [Config.Timeout].
+// [ErrUnavailable] after [Config.Timeout]. Its release is awaited for up to 3 s, so that the next try can succeed.
 func (l Lock) Try() Lock {
 	return l.Wait(0)
 }
@@ -192,14 +194,20 @@ func (l Lock) check() error {
 	return nil
 }
 
-// repeat is Do, but starts again whenever the wait or the work was interrupted by the cluster.
+// repeat is Do, but starts again whenever the wait or the work was interrupted by the cluster, or by an outage.
 func (l Lock) repeat(ctx context.Context, work Work) error {
 	l.role = loop
 	for {
 		held, err := l.acquire(ctx, ctx)
 		switch {
 		case err == nil:
-			if err := held.run(work); !held.interrupted() {
+			switch err := held.run(work); {
+			case held.interrupted():
+			case errors.Is(err, ErrUnavailable):
+				const text = "an outage has ended the work, which runs again when it has its lock back"
+				l.client.session.events.warn("disconnected", text, "lock", held.name(), "error", err)
+				rpc.Pause(ctx, restartPause)
+			default:
 				return err
 			}
 		case errors.Is(err, ErrUnavailable), errors.Is(err, errAlarm):

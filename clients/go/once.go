@@ -196,7 +196,7 @@ func (o onceCall) findSuccess(ctx context.Context) (uint32, error) {
 	ctx, cancel := context.WithTimeout(ctx, max(cmp.Or(o.waitLeft(), forever), minAnswer))
 	defer cancel()
 	for !o.isRefused(ctx) {
-		response, err := o.lock.client.call(ctx, rpc.Call{Method: wire.BeginMethod, Request: o.terms.Encode(), ReadOnly: true})
+		response, err := o.lock.client.call(ctx, rpc.Call{Method: wire.BeginMethod, Request: o.terms.Encode(), IsIdempotent: true})
 		switch {
 		case err == nil:
 			begun, err := wire.DecodeBegun(response)

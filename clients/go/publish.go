@@ -146,7 +146,7 @@ func (p *publications) inTurn(ctx context.Context, write func() error) error {
 	}
 	if p.leaseInDoubt != 0 {
 		// Repeating this is harmless.
-		revoke := rpc.Call{Method: wire.LeaseRevokeMethod, Request: wire.EncodeLease(p.leaseInDoubt), ReadOnly: true}
+		revoke := rpc.Call{Method: wire.LeaseRevokeMethod, Request: wire.EncodeLease(p.leaseInDoubt), IsIdempotent: true}
 		if _, err := p.client.call(ctx, revoke); err != nil && !strings.HasSuffix(err.Error(), "lease not found") {
 			return err
 		}
@@ -307,7 +307,7 @@ func (p *publications) readLeases(ctx context.Context, keys []string) (map[strin
 	doubted := slices.DeleteFunc(slices.Clone(keys), isCertain)
 	p.mu.Unlock()
 	request := wire.EncodeReadLeases(keys, doubted, lease)
-	response, err := p.client.call(ctx, rpc.Call{Method: wire.TxnMethod, Request: request, ReadOnly: true})
+	response, err := p.client.call(ctx, rpc.Call{Method: wire.TxnMethod, Request: request, IsIdempotent: true})
 	if err != nil {
 		return nil, err
 	}
@@ -315,7 +315,8 @@ func (p *publications) readLeases(ctx context.Context, keys []string) (map[strin
 }
 
 func (p *publications) create(ctx context.Context, keys []string) error {
-	response, err := p.client.call(ctx, rpc.Call{Method: wire.LeaseGrantMethod, Request: wire.EncodeLeaseGrant(temporaryTTL)})
+	// A repetition only leaves an empty lease, which expires.
+	response, err := p.client.call(ctx, rpc.Call{Method: wire.LeaseGrantMethod, Request: wire.EncodeLeaseGrant(temporaryTTL), IsIdempotent: true})
 	if err != nil {
 		return err
 	}

@@ -209,7 +209,7 @@ func (r *recorder) repeat(ctx context.Context, method string, patientUntil time.
 	for ctx.Err() == nil {
 		// The watchdog is meant for the work.
 		r.held.Progress()
-		response, err := r.call(ctx, rpc.Call{Method: method, Request: r.request.Encode()})
+		response, err := r.call(ctx, rpc.Call{Method: method, Request: r.request.Encode(), IsIdempotent: true})
 		var failure *rpc.Error
 		isTolerated := errors.Is(err, ErrUnavailable) ||
 			errors.As(err, &failure) && !failure.Stale() && (hasResult || failure.Alarm()) && refused.tolerates(err)

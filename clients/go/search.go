@@ -1,10 +1,11 @@
 package holdfast
 
-// The goroutines of the attempts that the machine begins, and the order of their members. All but run needs the
-// session's mutex.
+// The goroutines of the attempts that the machine begins, and the order of their members. All but run and stalled need
+// the session's mutex.
 
 import (
 	"context"
+	"maps"
 	"slices"
 
 	"holdfast.invalid/holdfast/internal/protocol"
@@ -17,9 +18,8 @@ type stream struct {
 	id       protocol.StreamID
 	member   int
 	endpoint string
-	cancel   context.CancelCauseFunc
-	// line is nil until the attempt is connected.
-	line *rpc.Line
+	cancel   context.CancelFunc
+	line     *rpc.Line
 }
 
 func (s *session) begin(action protocol.Begin) {
@@ -32,18 +32,21 @@ func (s *session) begin(action protocol.Begin) {
 	switch {
 	case action.Need == protocol.NeedLogin:
 		plan.Member = present.member
-	case s.machine.IsForPreferred(action.Stream):
+	case s.hasWinner:
+		plan.Member, s.member, s.hasWinner = s.winner, s.winner+1, false
+	case s.machine.IsForPreferred(action.Stream) && !s.cluster.AvoidsPreferred():
 		plan.Member, plan.IsForPreferred = 0, true
 		// The first endpoint gets no second turn in a row.
 		s.member = max(s.member%s.cluster.Size(), 1)
 	default:
 		plan.Member = s.nextMember(present)
 	}
-	ctx, cancel := context.WithCancelCause(context.Background())
+	ctx, cancel := context.WithCancel(context.Background())
 	own := &stream{id: action.Stream, member: plan.Member, endpoint: s.cluster.Endpoint(plan.Member), cancel: cancel}
+	own.line = s.cluster.NewLine(ctx, plan)
 	s.streams[own.id] = own
 	s.running.Add(1)
-	go s.run(ctx, own, plan)
+	go s.run(own, plan)
 }
 
 func (s *session) isAway() bool {
@@ -63,7 +66,7 @@ func (s *session) nextMember(present *stream) int {
 		load[member] /= count
 	}
 	member := s.member % len(load)
-	for load[member] > slices.Min(load) {
+	for load[member] > slices.Min(load) || s.cluster.PassesOver(member, s.passed) {
 		member = (member + 1) % len(load)
 	}
 	s.member = member + 1
@@ -71,15 +74,10 @@ func (s *session) nextMember(present *stream) int {
 }
 
 // run is the goroutine of one stream. The machine ignores its events once it has dropped it.
-func (s *session) run(ctx context.Context, own *stream, plan rpc.Attempt) {
+func (s *session) run(own *stream, plan rpc.Attempt) {
 	defer s.running.Done()
-	defer own.cancel(nil)
-	plan.Connected = func(line *rpc.Line) {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		own.line = line
-		s.step(protocol.Connected{Stream: own.id})
-	}
+	defer own.cancel()
+	plan.Connected = func() { s.lockAndStep(protocol.Connected{Stream: own.id}) }
 	plan.Accepted = func() { s.lockAndStep(protocol.Accepted{Stream: own.id}) }
 	plan.Receive = func(message []byte) error {
 		response, err := wire.DecodeResponse(message)
@@ -88,7 +86,7 @@ func (s *session) run(ctx context.Context, own *stream, plan rpc.Attempt) {
 		}
 		return err
 	}
-	failure := s.cluster.Session(ctx, plan)
+	failure := s.cluster.Session(plan, own.line)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.streams[own.id] == nil {
@@ -108,8 +106,27 @@ func (s *session) run(ctx context.Context, own *stream, plan rpc.Attempt) {
 func (s *session) drop(action protocol.Drop) {
 	own := s.streams[action.Stream]
 	delete(s.streams, own.id)
-	if action.IsLate {
-		own.cancel(rpc.ErrSilent)
+	own.cancel()
+}
+
+func (s *session) check(action protocol.Check) {
+	line := s.streams[action.Stream].line
+	s.running.Add(1)
+	go func() {
+		defer s.running.Done()
+		s.cluster.Check(line)
+		s.lockAndStep(protocol.Checked{})
+	}()
+}
+
+// stalled searches at the winner of any check, if the session waits at the member that has lost it. It takes mu.
+func (s *session) stalled(stall *rpc.Stall) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, id := range slices.Sorted(maps.Keys(s.streams)) {
+		if own := s.streams[id]; own != nil && stall.Affects(own.line) {
+			s.winner, s.hasWinner = stall.Winner, true
+			s.step(protocol.Stalled{Stream: id})
+		}
 	}
-	own.cancel(nil)
 }

@@ -39,9 +39,11 @@ type session struct {
 	lastHandle protocol.Handle
 	// streams has the running attempts, and the session's stream.
 	streams map[protocol.StreamID]*stream
-	// member has the next turn.
-	member   int
-	endpoint string
+	// member has the next turn, unless it is passed over, or a check has found a winner.
+	member, winner int
+	passed         map[int]bool
+	hasWinner      bool
+	endpoint       string
 	// failures has each member's latest failure since a stream was last attached.
 	failures     map[string]*rpc.Error
 	failureCount int
@@ -69,6 +71,7 @@ func startSession(config Config) (*session, error) {
 		holds:    map[protocol.Handle]*Held{},
 		streams:  map[protocol.StreamID]*stream{},
 		stepped:  map[protocol.Handle]chan struct{}{},
+		passed:   map[int]bool{},
 		failures: map[string]*rpc.Error{},
 		losses:   lossReports{placed: map[protocol.Handle][]wire.LostHold{}},
 	}
@@ -88,6 +91,8 @@ func startSession(config Config) (*session, error) {
 		ListedOrder:   config.ListedOrder,
 		HasDefaultTTL: config.TTL == 0,
 		TTL:           s.ttl,
+		Now:           libraryTime,
+		Stalled:       s.stalled,
 		GiveUp:        s.giveUp,
 		Warn:          s.events.warn,
 	})
@@ -96,7 +101,7 @@ func startSession(config Config) (*session, error) {
 	}
 	s.machine = protocol.New(libraryTime(), protocol.Settings{
 		Owner: config.Owner, TTL: config.askedTTL(), Grace: config.Grace, Watchdog: config.Watchdog,
-		Patience: config.patience(), Addresses: s.cluster.AddressCount, IsAway: s.isAway, Jitter: rand.Float64,
+		Addresses: s.cluster.AddressCount, IsAway: s.isAway, Jitter: rand.Float64,
 	})
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -198,6 +203,8 @@ func (s *session) step(event protocol.Event) {
 	}
 	if !s.machine.IsSearching() {
 		s.cluster.CloseIdle()
+		s.hasWinner = false
+		clear(s.passed)
 		if present := s.streams[s.machine.Stream()]; present != nil {
 			s.member = present.member + 1
 		}
@@ -216,6 +223,8 @@ func (s *session) perform(action protocol.Action) {
 		s.begin(action)
 	case protocol.Drop:
 		s.drop(action)
+	case protocol.Check:
+		s.check(action)
 	case protocol.Late:
 		endpoint := s.streams[action.Stream].endpoint
 		s.record(endpoint, rpc.Silence(endpoint))

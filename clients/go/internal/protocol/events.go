@@ -53,6 +53,10 @@ type (
 		// Stays means that the next attempt uses the same connection if that is still open.
 		Stays bool
 	}
+	// Stalled reports that another member has proved its quorum, while that of an attempt or of the session's stream has not.
+	Stalled struct{ Stream StreamID }
+	// Checked is the end of a Check, whatever it has found.
+	Checked struct{}
 	// Retry ends the pause of a search, because the next attempt has a better chance or is the last.
 	Retry struct{}
 	// Replaced reports that another cluster has replaced that of the session, and may grant its locks.
@@ -89,10 +93,9 @@ type (
 		Present StreamID
 	}
 	// Drop ends an attempt or the session's stream, also one that has broken.
-	Drop struct {
-		Stream StreamID
-		IsLate bool
-	}
+	Drop struct{ Stream StreamID }
+	// Check probes the member of an attempt or of the session's stream. It is answered by Checked.
+	Check struct{ Stream StreamID }
 	// Send appends a message to a stream.
 	Send struct {
 		Stream  StreamID
@@ -133,6 +136,8 @@ type (
 
 func (Connected) event()   {}
 func (Accepted) event()    {}
+func (Stalled) event()     {}
+func (Checked) event()     {}
 func (Retry) event()       {}
 func (NewPassword) event() {}
 func (Tick) event()        {}
@@ -149,6 +154,7 @@ func (Close) event()       {}
 
 func (Begin) action()      {}
 func (Drop) action()       {}
+func (Check) action()      {}
 func (Send) action()       {}
 func (Late) action()       {}
 func (Ready) action()      {}

@@ -23,8 +23,6 @@ type Settings struct {
 	TTL time.Duration
 	// Grace is 0 for a fifth of the granted TTL, and Watchdog is 0 if there is none.
 	Grace, Watchdog time.Duration
-	// Patience is how long a member may be silent while a request has had no answer, however long the TTL is.
-	Patience time.Duration
 	// Addresses returns how many the endpoints have at present.
 	Addresses func() int
 	// IsAway reports whether the client prefers another address than that of the session's stream. It may be nil.
@@ -61,10 +59,10 @@ type Machine struct {
 
 	link link
 	// stream is 0 unless the link is attaching or up.
-	stream, lastStream StreamID
-	attachedAt         time.Duration
-	search             search
-	preference         preference
+	stream, lastStream   StreamID
+	chosenAt, attachedAt time.Duration
+	search               search
+	preference           preference
 	// renewalAt is the first sending time of the latest Open, Attach or Ping. The stream's time for its answer counts from
 	// sentAt, and took is how long the previous answer has taken.
 	renewalAt, sentAt, took time.Duration
@@ -95,6 +93,7 @@ type Machine struct {
 	// expecting means that a request has no answer, and that no message has come since expectingSince.
 	expecting      bool
 	expectingSince time.Duration
+	silence        silence
 
 	kept, closing, closeSent bool
 }
@@ -151,6 +150,10 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 		m.received(event)
 	case Broken:
 		m.broken(event)
+	case Stalled:
+		m.stalled(event.Stream)
+	case Checked:
+		m.silence.isChecking, m.silence.since = false, now
 	case Replaced:
 		m.giveUp()
 	case Retry:
@@ -167,15 +170,15 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 	m.noteExpectation()
 	m.keepAlive()
 	m.steer()
+	m.checkIfDue()
 	return m.actions
 }
 
 // NextTick returns the time at which the machine needs a step, at the latest.
 func (m *Machine) NextTick() time.Duration {
 	deadlines := []time.Duration{m.pingAt(), m.cancelAt(), m.until, m.moveUntil, m.preference.returnUntil}
-	if m.unanswered {
-		deadlines = append(deadlines, m.lateAt())
-	}
+	_, checkAt, _ := m.nextCheck()
+	deadlines = append(deadlines, m.lateAt(), checkAt)
 	if m.search.need != needNothing {
 		deadlines = append(deadlines, m.search.nextAt)
 	}
@@ -221,6 +224,11 @@ func (m *Machine) received(event Received) {
 	switch event.Response.(type) {
 	case nil:
 		return
+	case wire.Heartbeat:
+		if event.Stream == m.stream {
+			m.silence.since, m.silence.waiterChecks = m.now, 0
+		}
+		return
 	case wire.Move:
 		if event.Stream == m.stream {
 			m.moveUntil = m.now + moveTime
@@ -232,10 +240,17 @@ func (m *Machine) received(event Received) {
 		m.choose(a)
 	}
 	if event.Stream == m.stream {
-		m.expecting = false
+		m.expecting, m.silence.since = false, m.now
+		if _, isRenewal := event.Response.(wire.Renewed); !isRenewal {
+			m.silence.callChecks = 0
+		}
 		m.window.answered(event.Response)
 		m.receive(event.Response)
 		m.sendEnters()
+		if m.isLate && !m.unanswered {
+			m.isLate = false
+			m.emit(Ready{m.stream})
+		}
 	}
 }
 
@@ -294,11 +309,11 @@ func (m *Machine) hangUp() {
 	if m.stream == 0 {
 		return
 	}
-	m.emit(Drop{m.stream, m.isLate})
+	m.emit(Drop{m.stream})
 	m.link, m.stream, m.window = down, 0, window{}
 	m.unanswered, m.isLate, m.moveUntil = false, false, 0
 	m.hasOldPassword, m.closeSent = false, false
-	m.preference.returnUntil = 0
+	m.preference.returnUntil, m.silence.waiterChecks = 0, 0
 }
 
 func (m *Machine) giveUp() {
@@ -339,7 +354,7 @@ func (m *Machine) wake() {
 func (m *Machine) finishClosing() {
 	switch {
 	case !m.closing || len(m.requests) > 0 || m.link == stopped:
-	case m.lease == 0 && m.link == attaching && m.now < m.lateAt():
+	case m.lease == 0 && m.link == attaching && !m.isLate && m.now < m.lateAt():
 		// The Open creates a lease, which would otherwise stay for its TTL.
 	case m.lease == 0:
 		m.stop(nil)

@@ -28,7 +28,7 @@ var (
 type script struct {
 	*testing.T
 	*Machine
-	isExact bool
+	isExact, showsChecks bool
 }
 
 // at steps the machine and requires exactly these actions. The texts of losses are not compared.
@@ -49,6 +49,8 @@ func (s script) at(now time.Duration, event any, want ...Action) {
 	for _, action := range got {
 		if lose, ok := action.(Lose); ok {
 			action = lost1(lose.Lost.Cause)
+		} else if _, ok := action.(Check); ok && !s.showsChecks {
+			continue
 		} else if !s.isExact {
 			action = withoutSearch(action)
 		}
@@ -68,7 +70,7 @@ func withoutSearch(action Action) Action {
 	case Send:
 		return send(action.Request)
 	case Drop:
-		return Drop{IsLate: action.IsLate}
+		return Drop{}
 	case Late:
 		return Late{}
 	case Ready:
@@ -99,7 +101,7 @@ func attach(epoch uint64) Send { return send(wire.Attach{Lease: 7, Epoch: epoch}
 
 // opening has sent Open for 12 s at time 0. It has no jitter, and by default a hundred addresses.
 func opening(t *testing.T, settings Settings) script {
-	settings.TTL, settings.Patience, settings.Jitter = 12*second, 2*second, func() float64 { return 0 }
+	settings.TTL, settings.Jitter = 12*second, func() float64 { return 0 }
 	if settings.Addresses == nil {
 		settings.Addresses = func() int { return 100 }
 	}

@@ -4,6 +4,7 @@ package protocol
 
 import (
 	"cmp"
+	"math"
 	"time"
 
 	"holdfast.invalid/holdfast/internal/defect"
@@ -12,6 +13,8 @@ import (
 
 // A longer TTL counts as maxPeriod, so that it keeps no client at a silent member for minutes.
 const maxPeriod = time.Minute
+
+const never = time.Duration(math.MaxInt64)
 
 // TTL returns the latest that the cluster has granted, or else the one that is asked for.
 func (m *Machine) TTL() time.Duration {
@@ -40,15 +43,6 @@ func (m *Machine) cancelAt() time.Duration {
 	return m.until - m.Grace()
 }
 
-// noteExpectation tracks since when a request has had no answer at all. A queued waiter has had one.
-func (m *Machine) noteExpectation() {
-	expects := len(m.window.unanswered) > 0 || m.window.relaxes > 0 || len(m.leaving) > 0 || m.closeSent || m.lease == 0
-	if expects && !m.expecting {
-		m.expectingSince = m.now
-	}
-	m.expecting = expects
-}
-
 func (m *Machine) pingInterval() time.Duration {
 	return m.period() / 4
 }
@@ -71,28 +65,38 @@ func (m *Machine) drawPingJitter() {
 
 func (m *Machine) pingAt() time.Duration {
 	usual := m.renewalAt + m.pingInterval() - m.pingJitter
-	if !m.expecting {
+	if !m.mayBeStuckBehindProxy() {
 		return usual
 	}
-	return min(usual, max(m.renewalAt+m.settings.Patience, m.expectingSince+m.settings.Patience/2))
+	return min(usual, m.expectingSince+Doubled(CheckAfter, m.silence.callChecks))
 }
 
 // lateAt returns when the outstanding renewal starts a search. A cluster that is always slow gets twice its last time.
 func (m *Machine) lateAt() time.Duration {
+	if !m.unanswered {
+		return never
+	}
 	longest := maxPeriod
 	if m.holds() {
 		longest = m.period() / 3
 	}
 	slow := min(2*m.took, longest)
 	usual := m.sentAt + max(m.period()/6, slow)
-	if !m.expecting {
+	if !m.mayBeStuckBehindProxy() {
 		return usual
 	}
 	if m.closing && !m.holds() {
 		// Close has a time limit, which must leave room for another member.
 		slow = 0
 	}
-	return min(usual, max(m.sentAt, m.expectingSince)+max(m.settings.Patience, slow))
+	return min(usual, max(max(m.expectingSince, m.chosenAt)+max(ProxyPatience, slow), m.sentAt+ProxyPatience-CheckAfter))
+}
+
+func (m *Machine) markLate() {
+	if !m.isLate && !defect.On(defect.IgnoreSilence) {
+		m.isLate = true
+		m.emit(Late{m.stream})
+	}
 }
 
 // ReasonStuck is that of the losses that the watchdog has caused.
@@ -114,13 +118,8 @@ func (m *Machine) expire() {
 
 // keepAlive notices a late answer and sends the renewal that is due.
 func (m *Machine) keepAlive() {
-	isLate := m.unanswered && m.now >= m.lateAt()
-	if defect.On(defect.IgnoreSilence) {
-		isLate = false
-	}
-	if isLate && !m.isLate {
-		m.isLate = true
-		m.emit(Late{m.stream})
+	if m.now >= m.lateAt() {
+		m.markLate()
 	}
 	pingDue := m.link == up && !m.unanswered && m.now >= m.pingAt()
 	if !pingDue && m.need() == needNothing {

@@ -57,36 +57,12 @@ func TestASlowAnswerGivesTheNextTwiceItsTimeButAHolderAtMostAThirdOfTheTTL(t *te
 	}
 }
 
-func TestARequestWithoutAnAnswerFindsASilentMemberSoon(t *testing.T) {
-	for _, c := range []struct {
-		event  Event
-		sent   Send
-		answer wire.Response
-	}{
-		{Acquire{Handle: 2, Wants: wants}, enter(2), wire.Queued{ID: 2}},
-		{Release{1}, send(wire.Leave{ID: 1}), wire.Left{ID: 1}},
-		{Downgrade{1}, relax, wire.Relaxed{ID: 1, Name: "a"}},
-	} {
-		asking := func() script {
-			s := holder(t, 0)
-			s.ttl, s.until = 60*second, 57*second
-			s.at(500*milli, c.event, c.sent)
-			s.due(2*second, ping(1))
-			return s
-		}
-		asking().due(4*second, Late{})
-		s := asking()
-		s.Step(3*second, Received{s.stream, c.answer})
-		s.due(12*second, Late{})
-	}
-}
-
-func TestASlowAnswerDoesNotDelayClosing(t *testing.T) {
-	s := opening(t, Settings{})
+func TestASlowAnswerDoesNotDelayClosingBehindAProxy(t *testing.T) {
+	s := opening(t, Settings{Addresses: func() int { return 1 }})
 	s.Step(5*second, Received{s.stream, wire.Attached{Lease: 7, TTLSeconds: 60}})
 	s.at(5*second, Close{}, send(wire.Close{}))
-	s.due(6*second, ping(1))
-	s.due(8*second, Late{})
+	s.due(5500*milli, ping(1))
+	s.due(7*second, Late{})
 }
 
 func TestOnePingIsEarlyAfterAnAttachOrAStall(t *testing.T) {

@@ -18,8 +18,8 @@ import (
 const (
 	// FewestMembers is the size of the smallest cluster that outlasts a member. Fewer addresses may be proxies.
 	FewestMembers = 3
-	// A proxy may give several attempts to the member that hangs.
-	maxProxyAttempts = 8
+	// MaxProxyAttempts run at once, because a proxy may give several to the member that hangs.
+	MaxProxyAttempts = 8
 	// An attempt has this long to connect, and again for its answer. After an outage, a whole fleet queues at the members.
 	attemptTime = time.Minute
 	// minDelay is the least pause, and the least hedging delay of a holder.
@@ -176,7 +176,7 @@ func (m *Machine) hasRoom() bool {
 	case m.search.need == NeedMove:
 		return m.search.begun < addresses-1
 	case addresses < FewestMembers:
-		return running < maxProxyAttempts
+		return running < MaxProxyAttempts
 	}
 	return running < addresses
 }
@@ -287,7 +287,7 @@ func (m *Machine) choose(a *attempt) {
 	m.remove(a)
 	m.dropAttempts()
 	m.link, m.stream = attaching, a.id
-	m.sentAt, m.unanswered = m.now, true
+	m.chosenAt, m.sentAt, m.unanswered, m.silence.since = m.now, m.now, true, m.now
 	m.search.nextAt, m.search.hasStayed = m.now, false
 	m.named = map[uint64]bool{}
 }

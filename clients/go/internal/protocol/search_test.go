@@ -79,7 +79,7 @@ func TestALateStreamServesUntilAnAttemptIsConnected(t *testing.T) {
 		s.due(5*second, Late{1}, Begin{2, NeedAttach, 1})
 		return s
 	}
-	late().at(5*second, Connected{Stream: 2}, Drop{1, true}, attachOn(2, 2))
+	late().at(5*second, Connected{Stream: 2}, Drop{1}, attachOn(2, 2))
 	late().at(5*second, Broken{Stream: 2, Fault: Rejected}, Drop{Stream: 2})
 	s := late()
 	s.at(5*second, Received{1, wire.Renewed{PingID: 1}}, Ready{1}, Drop{Stream: 2})
@@ -131,7 +131,7 @@ func TestAWinnerThatHangsBeforeAttachedIsReplaced(t *testing.T) {
 	s := racers(t)
 	s.at(4*second, Received{3, granted}, Drop{Stream: 2})
 	s.due(6*second, Late{3}, Begin{4, NeedAttach, 3})
-	s.at(6*second, Connected{Stream: 4}, Drop{3, true}, attachOn(4, 3))
+	s.at(6*second, Connected{Stream: 4}, Drop{3}, attachOn(4, 3))
 }
 
 func TestAHolderHedgesAfterAThirdOfItsTimeAndRepeatsStaleAttempts(t *testing.T) {
@@ -196,7 +196,7 @@ func TestALateOpenIsReplacedByOneWithTwiceTheTime(t *testing.T) {
 	for range 7 {
 		waits = append(waits, s.lateAt()-s.now)
 		s.at(s.lateAt(), Tick{}, Late{})
-		s.at(s.now, Connected{Stream: s.lastStream}, Drop{IsLate: true}, open)
+		s.at(s.now, Connected{Stream: s.lastStream}, Drop{}, open)
 	}
 	areMillis(t, waits, 2000, 4000, 8000, 16000, 32000, 60000, 60000)
 }

@@ -24,59 +24,115 @@ type Call struct {
 	Method   string
 	Metadata http.Header
 	Request  []byte
-	// ReadOnly calls are repeated after any transient failure. Others are repeated only if they had no effect,
-	// because an attempt that takes effect late could undo the caller's next write.
-	ReadOnly bool
+	// IsIdempotent calls are repeated after any transient failure. The others must be puts, deletes or transactions, which get
+	// a number for that. If the cluster does not support numbers, they are repeated only if they had no effect.
+	IsIdempotent bool
 	// Check, if set, can end the call before each attempt.
 	Check func() error
+	// isOptional calls end at an endpoint that does not know their method.
+	isOptional bool
 }
 
-// Call returns a response and its metadata. Its error is that of ctx or Check, ErrClosed or an *Error.
+// A Doubt is the end of a write that may have been applied, or may still be.
+type Doubt struct{ Cause error }
+
+func (d Doubt) Error() string { return d.Cause.Error() }
+
+type runningCall struct {
+	Call
+	watchedCall
+	ticket    ticket
+	isInDoubt bool
+}
+
+func (r *runningCall) isRepeatable() bool { return r.IsIdempotent || r.ticket.number != 0 }
+
+// Call returns a response and its metadata. Its error is that of ctx or Check, ErrClosed or an *Error, or a Doubt with
+// one of these.
 func (c *Cluster) Call(ctx context.Context, call Call) (response []byte, metadata http.Header, err error) {
+	running := &runningCall{Call: call}
+	last, err := c.persist(ctx, running)
+	c.writer.end(&running.ticket, running.isInDoubt)
+	if running.isInDoubt {
+		err = Doubt{err}
+	}
+	return last.message, last.metadata, err
+}
+
+// persist makes attempts until the call has an outcome, or its time is over.
+func (c *Cluster) persist(ctx context.Context, call *runningCall) (reply, error) {
 	limited, cancel := context.WithTimeoutCause(ctx, c.options.Timeout, ErrSilent)
 	defer cancel()
-	once := exchange{method: call.Method, metadata: call.Metadata}
-	once.receive = func(message []byte) bool { response = message; return true }
-	if call.ReadOnly {
-		once.patience = c.options.Patience
-	}
 	for pause := minPause; ; pause = min(2*pause, maxPause) {
-		conn, failure := c.connection(limited)
-		if call.Check != nil {
-			if err := call.Check(); err != nil {
-				return nil, nil, err
+		var last reply
+		var used *channel
+		if !call.IsIdempotent {
+			last.failure = c.number(limited, &call.ticket)
+		}
+		if last.failure == nil {
+			used = c.channel()
+			last = c.attempt(limited, used, call)
+		}
+		failure := last.failure
+		switch {
+		case last.veto != nil:
+			return reply{}, last.veto
+		case failure == nil:
+			call.isInDoubt = false
+			return last, nil
+		case failure.Reason == writeOvertaken:
+			call.isInDoubt, used = false, nil
+			c.writer.end(&call.ticket, false)
+		case failure.Reason == writeForgotten:
+			c.writer.noteForgotten(call.ticket.lease)
+			if used = nil; call.isInDoubt {
+				return reply{}, failure
 			}
+			c.writer.end(&call.ticket, false)
+		case failure.IsFinal:
+			call.isInDoubt = false
+			return reply{}, failure
+		case failure.Cause == ErrClosed:
+			return reply{}, ErrClosed
+		case failure.lacksRoute && call.isOptional:
+			return reply{}, failure
+		case failure.Transient() && !failure.NoEffect && !call.IsIdempotent:
+			call.isInDoubt = true
 		}
-		if once.body = framed(call.Request); failure == nil {
-			if metadata, failure = c.attempt(limited, conn, once); failure == nil {
-				return response, metadata, nil
-			}
+		if err := c.giveUp(ctx, used, failure); err != nil {
+			return reply{}, err
 		}
-		inDoubt := !call.ReadOnly && !failure.NoEffect
-		if err := c.giveUp(ctx, conn, failure); err != nil && !(err == ErrClosed && inDoubt) {
-			return nil, nil, err
-		}
-		if failure.InDoubt = inDoubt; inDoubt || !sleep(limited, pause) {
-			return nil, nil, cmp.Or[error](ctx.Err(), failure)
+		if call.isInDoubt && !call.isRepeatable() || !sleep(limited, pause) {
+			return reply{}, cmp.Or[error](ctx.Err(), failure)
 		}
 	}
 }
+
+var errReplaced = errors.New("another cluster has replaced that of the stream")
 
 // Stream passes the responses of one stream to receive, with the empty heartbeats, until that returns false. It also
 // returns nil if the stream should be opened again, as when the cluster is no longer that of this generation.
 func (c *Cluster) Stream(ctx context.Context, generation int, method string, request []byte, receive func([]byte) bool) error {
-	conn, failure := c.connection(ctx)
-	if failure == nil && conn.generation == generation {
-		heartbeat := http.Header{"Holdfast-Heartbeat": {"true"}}
-		_, failure = c.attempt(ctx, conn, exchange{method, heartbeat, framed(request), func(message []byte) bool {
-			_, present := c.Home()
-			return present == generation && receive(message)
-		}, maxSilence, nil})
-	}
-	if failure == nil {
+	checkGeneration := func() error {
+		if _, present := c.Home(); present != generation {
+			return errReplaced
+		}
 		return nil
 	}
-	return c.giveUp(ctx, conn, failure)
+	// Until its first message, a stream waits like any call.
+	waiting, endWait := context.WithCancel(ctx)
+	defer endWait()
+	ch := c.channel()
+	defer c.watch(waiting, ch, new(watchedCall))()
+	call := exchange{method: method, metadata: http.Header{"Holdfast-Heartbeat": {"true"}}, body: framed(request), patience: maxSilence}
+	call.receive = func(message []byte) bool {
+		endWait()
+		return checkGeneration() == nil && receive(message)
+	}
+	if failure := c.send(ctx, ch, call, true, checkGeneration).failure; failure != nil {
+		return c.giveUp(ctx, ch, failure)
+	}
+	return nil
 }
 
 // Repeat runs once again and again, until ctx ends or once returns an error that does not pass.
@@ -97,27 +153,8 @@ func (c *Cluster) Repeat(ctx context.Context, once func(generation int) error) e
 	}
 }
 
-func (c *Cluster) attempt(ctx context.Context, conn *conn, call exchange) (http.Header, *Error) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	// Only reads and streams have a patience.
-	if call.patience > 0 {
-		defer context.AfterFunc(conn.abandoned, cancel)()
-	}
-	c.mu.Lock()
-	login := c.login
-	c.mu.Unlock()
-	metadata, failure := login.run(ctx, conn, call)
-	// A proxy that balances calls may give a stray member the first of each connection.
-	if single, ok := call.body.(*singleBody); ok && failure != nil && failure.Cluster != "" {
-		call.body = framed(single.message)
-		return login.run(ctx, conn, call)
-	}
-	return metadata, failure
-}
-
 // giveUp returns the error that ends a call after a failure. If there is none, it prepares the next attempt.
-func (c *Cluster) giveUp(ctx context.Context, used *conn, failure *Error) error {
+func (c *Cluster) giveUp(ctx context.Context, used *channel, failure *Error) error {
 	switch {
 	case ctx.Err() != nil:
 		return ctx.Err()
@@ -129,49 +166,6 @@ func (c *Cluster) giveUp(ctx context.Context, used *conn, failure *Error) error 
 		c.leave(used)
 	}
 	return nil
-}
-
-// leave sends later calls to the next member. Those that run are not disturbed.
-func (c *Cluster) leave(used *conn) {
-	c.avoid(used.address)
-	used.retire()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.shared == used {
-		if c.shared = nil; c.members[c.current%len(c.members)] == used.url {
-			c.current++
-		}
-	}
-}
-
-func (c *Cluster) connection(ctx context.Context) (*conn, *Error) {
-	c.mu.Lock()
-	if shared := c.shared; shared != nil && shared.usable() && shared.generation == c.generation {
-		c.mu.Unlock()
-		// Callers may give up before a call's own limit, so the silence is measured here too.
-		if shared.ask() > c.options.Patience {
-			c.leave(shared)
-			return c.connection(ctx)
-		}
-		return shared, nil
-	} else if shared != nil {
-		shared.retire()
-	}
-	member := c.members[c.current%len(c.members)]
-	c.connecting = c.connecting.orStart(func() (*conn, *Error) {
-		ctx, cancel := context.WithTimeoutCause(c.closed, max(c.options.Patience, c.options.DialTimeout), ErrSilent)
-		defer cancel()
-		conn, failure := c.connect(context.WithValue(ctx, soleAttempt{}, true), member)
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		if c.shared = conn; failure != nil {
-			c.current++
-		}
-		return conn, failure
-	})
-	running := c.connecting
-	c.mu.Unlock()
-	return running.wait(ctx, member.String())
 }
 
 // sleep reports whether the pause, less a jitter of up to a quarter, has passed before ctx ended.

@@ -11,12 +11,13 @@ import (
 	"net/url"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"holdfast.invalid/holdfast/internal/password"
 )
 
-// ErrSilent is the cause with which a silent member is given up, also by the caller of Session.
+// ErrSilent is the cause with which a silent member is given up.
 var ErrSilent = errors.New("no response in time")
 
 // Options describe a cluster and its user.
@@ -25,8 +26,10 @@ type Options struct {
 	TLS       TLS
 	User      string
 	Passwords *password.Source
-	// DialTimeout limits a TCP connection, Timeout a Call, and Patience one attempt of a read.
+	// DialTimeout limits a TCP connection, Timeout a Call, and Patience the wait for the addresses of a census.
 	DialTimeout, Timeout, Patience time.Duration
+	// Now reads a clock that counts suspension.
+	Now func() time.Duration
 	// TTL returns that of the session. HasDefaultTTL lets the cluster choose it.
 	TTL           func() time.Duration
 	HasDefaultTTL bool
@@ -34,6 +37,8 @@ type Options struct {
 	ListedOrder bool
 	// GiveUp ends all holds if isReplaced returns true. The session must not attach between the two.
 	GiveUp func(isReplaced func() bool)
+	// Stalled moves the session if a stall affects it.
+	Stalled func(*Stall)
 	// Warn reports an event, and does not block.
 	Warn func(event, text string, attributes ...any)
 }
@@ -44,19 +49,24 @@ type Cluster struct {
 	order   maphash.Seed
 	closed  context.Context
 	// Close ends all calls and connections.
-	Close context.CancelFunc
+	Close  context.CancelFunc
+	writer writer
+	// tookNanoseconds is the time of the latest successful attempt of a Call.
+	tookNanoseconds atomic.Int64
 
 	mu      sync.Mutex
 	members []*url.URL
 	login   *login
 	session sessionLogin
 
-	// shared is the connection of the calls, or nil. The next one goes to the member current.
-	shared     *conn
-	connecting *flight[*conn]
-	current    int
+	// shared is the channel of the calls, or nil. The next one goes to the member current, unless that is passed over.
+	shared  *channel
+	current int
+	passed  map[int]bool
 
-	// kept is the connection of a Session stream whose failure Stays, or nil. The next stream uses it.
+	stalls map[netip.AddrPort]avoidance
+
+	// kept is for the next Session stream, or nil: the connection of one whose failure Stays, or the winner of its check.
 	kept *conn
 	// idle has the connections that wait for an attempt: those of the first census, and at most one without a leader.
 	idle []*conn
@@ -86,7 +96,7 @@ func New(options Options) (*Cluster, error) {
 	}
 	c := &Cluster{options: options, resolved: map[string][]netip.AddrPort{}, strays: map[string]string{}}
 	c.order = maphash.MakeSeed()
-	c.busy = map[*Line][]netip.AddrPort{}
+	c.busy, c.passed, c.stalls = map[*Line][]netip.AddrPort{}, map[int]bool{}, map[netip.AddrPort]avoidance{}
 	if err := c.SetEndpoints(options.Endpoints); err != nil {
 		return nil, err
 	}
@@ -115,9 +125,8 @@ func (c *Cluster) SetEndpoints(endpoints []string) error {
 	slices.SortStableFunc(members, func(a, b *url.URL) int { return c.compare(a.Host, b.Host) })
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.members = members; c.shared != nil {
-		c.shared.retire()
-	}
+	c.members = members
+	c.dropShared()
 	return nil
 }
 

@@ -22,7 +22,7 @@ import (
 // maxResponseBytes bounds one message from a member.
 const maxResponseBytes = 64 << 20
 
-// Proxies and firewalls drop idle connections, which would leave the next write in doubt.
+// Proxies and firewalls drop idle connections, which would delay the next call.
 const maxIdle = 30 * time.Second
 
 var (
@@ -46,30 +46,24 @@ type conn struct {
 	isIdentified atomic.Bool
 	// lacksLeader means that it is idle after such a refusal. The Cluster's mutex guards it.
 	lacksLeader bool
-	// abandon ends its reads and streams, and close its socket.
-	abandon, close context.CancelFunc
-	abandoned      context.Context
+	// close ends closed, and with it the socket.
+	closed context.Context
+	close  context.CancelFunc
+	// unansweredBytes is the size of the single requests whose response has not begun.
+	unansweredBytes atomic.Int64
 
 	mu    sync.Mutex
 	calls int
 	// claims counts its owners: the first, and an attempt that shares it with the session's stream.
 	claims  int
 	retired bool
-	heardAt time.Time
-	askedAt time.Time
+	// heardAt is when any part of a response has last arrived, and servedAt the same for a message.
+	heardAt, servedAt time.Time
+	askedAt           time.Time
 }
-
-// soleAttempt is a key in the context of an attempt that no other one overlaps. DialTimeout then covers TLS too, because
-// a frozen member still accepts TCP.
-type soleAttempt struct{}
 
 // open returns a connection that the caller must retire or release.
 func (c *Cluster) open(ctx context.Context, member *url.URL, addresses []netip.AddrPort) (*conn, error) {
-	if ctx.Value(soleAttempt{}) != nil {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, c.options.DialTimeout)
-		defer cancel()
-	}
 	dialed, address, err := c.dial(ctx, addresses)
 	if err != nil {
 		return nil, err
@@ -93,8 +87,7 @@ func (c *Cluster) open(ctx context.Context, member *url.URL, addresses []netip.A
 	protocols.SetUnencryptedHTTP2(true)
 	closed, close := context.WithCancel(c.closed)
 	context.AfterFunc(closed, func() { plain.Close() })
-	conn := &conn{url: member, address: address, plain: plain, cluster: question, close: close, claims: 1, heardAt: time.Now()}
-	conn.abandoned, conn.abandon = context.WithCancel(closed)
+	conn := &conn{url: member, address: address, plain: plain, cluster: question, closed: closed, close: close, claims: 1, heardAt: time.Now()}
 	conn.transport = &http.Transport{
 		Protocols: &protocols, DialContext: once, DialTLSContext: once, DisableCompression: true,
 	}
@@ -138,14 +131,36 @@ func (c *conn) usable() bool {
 	return !c.retired && !c.plain.isBroken.Load() && time.Since(c.heardAt) < maxIdle
 }
 
-// ask notes that a call begins, and returns how long earlier ones have had no answer.
-func (c *conn) ask() time.Duration {
+func (c *conn) isRetired() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.retired
+}
+
+// ask notes that a call begins, and returns when the first has begun since the latest response.
+func (c *conn) ask() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.askedAt.After(c.heardAt) {
 		c.askedAt = time.Now()
 	}
-	return time.Since(c.askedAt)
+	return c.askedAt
+}
+
+func (c *conn) noteHeard() {
+	c.update(func() { c.heardAt = time.Now() })
+}
+
+func (c *conn) lastServed() time.Time {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.servedAt
+}
+
+func (c *conn) lastHeard() time.Time {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.heardAt
 }
 
 // unary makes a call without a login.
@@ -159,6 +174,8 @@ func (c *conn) unary(ctx context.Context, method string, request []byte) (respon
 type exchange struct {
 	method   string
 	metadata http.Header
+	// cluster, if set, is named instead of the connection's.
+	cluster string
 	// body has the framed requests.
 	body io.Reader
 	// receive gets each response, and returns whether the call continues.
@@ -172,6 +189,7 @@ type exchange struct {
 // A timedReader runs its timer only while it waits, so a slow consumer is not taken for a silent member.
 type timedReader struct {
 	io.Reader
+	conn  *conn
 	timer *time.Timer
 	limit time.Duration
 }
@@ -179,14 +197,24 @@ type timedReader struct {
 func (r timedReader) Read(into []byte) (int, error) {
 	r.timer.Reset(r.limit)
 	defer r.timer.Stop()
-	return r.Reader.Read(into)
+	count, err := r.Reader.Read(into)
+	if count > 0 {
+		r.conn.update(func() { r.conn.heardAt, r.conn.servedAt = time.Now(), time.Now() })
+	}
+	return count, err
 }
 
 // run performs a call, and returns the metadata of the response.
 func (c *conn) run(ctx context.Context, call exchange, token string) (http.Header, *Error) {
+	if call.cluster == "" {
+		call.cluster = c.cluster
+	}
 	metadata, failure := c.roundTrip(ctx, call, token)
+	if failure != nil && metadata.Get(writeFinal) != "" && failure.Cause == nil {
+		failure.IsFinal = true
+	}
 	// The client has found its cluster, so the proxy is probably being reloaded.
-	if failure != nil && failure.fromProxy() && c.cluster != question {
+	if failure != nil && failure.fromProxy() && call.cluster != question {
 		failure.Code = Unavailable
 	}
 	return metadata, failure
@@ -202,7 +230,8 @@ func (c *conn) roundTrip(ctx context.Context, call exchange, token string) (http
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	silence := time.AfterFunc(cmp.Or(call.patience, math.MaxInt64), func() { cancel(ErrSilent) })
+	patience := cmp.Or(call.patience, math.MaxInt64)
+	silence := time.AfterFunc(patience, func() { cancel(ErrSilent) })
 	defer silence.Stop()
 	requestCtx, endRequest := c.plain.requestContext(ctx)
 	defer endRequest()
@@ -214,7 +243,7 @@ func (c *conn) roundTrip(ctx context.Context, call exchange, token string) (http
 	request.Header.Set("Content-Type", "application/grpc")
 	request.Header.Set("Te", "trailers")
 	request.Header.Set("User-Agent", "holdfast-go")
-	request.Header.Set("Holdfast-Cluster", c.cluster)
+	request.Header.Set("Holdfast-Cluster", call.cluster)
 	if token != "" {
 		request.Header.Set("Token", token)
 	}
@@ -222,7 +251,9 @@ func (c *conn) roundTrip(ctx context.Context, call exchange, token string) (http
 	if isSingle {
 		request.ContentLength = int64(headBytes + len(single.message))
 	}
+	c.unansweredBytes.Add(request.ContentLength)
 	response, err := c.transport.RoundTrip(request)
+	c.unansweredBytes.Add(-request.ContentLength)
 	if err != nil {
 		failure := broken(endpoint, cmp.Or(context.Cause(ctx), err))
 		failure.NoEffect = isSingle && single.withdraw()
@@ -234,23 +265,18 @@ func (c *conn) roundTrip(ctx context.Context, call exchange, token string) (http
 	}
 	defer response.Body.Close()
 	if response.Header.Get("Grpc-Status") != "" {
-		c.update(func() { c.heardAt = time.Now() })
+		c.noteHeard()
 		return response.Header, status(endpoint, response.Header)
 	}
 	if !strings.HasPrefix(response.Header.Get("Content-Type"), "application/grpc") {
 		return nil, notGRPC(endpoint, response.StatusCode)
 	}
-	if call.accepted != nil {
+	if c.noteHeard(); call.accepted != nil {
 		call.accepted()
 	}
 	// The transport does not notice the end of ctx while it waits for an outbox.
 	defer context.AfterFunc(ctx, func() { response.Body.Close() })()
-	var body io.Reader = response.Body
-	if call.patience > 0 {
-		body = timedReader{body, silence, call.patience}
-	}
-	for {
-		c.update(func() { c.heardAt = time.Now() })
+	for body := (timedReader{response.Body, c, silence, patience}); ; {
 		message, err := readFrame(body)
 		switch {
 		case err == io.EOF:

@@ -135,23 +135,3 @@ func TestAFullConnectionIsSpentAndSendsNothing(t *testing.T) {
 		})
 	}
 }
-
-func TestALongDialTimeoutKeepsNoCallAtASilentMember(t *testing.T) {
-	silent, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer silent.Close()
-	member := &url.URL{Scheme: "http", Host: silent.Addr().String()}
-	cluster := &Cluster{closed: t.Context(), options: Options{DialTimeout: time.Hour, Patience: time.Millisecond}}
-	ctx, cancel := context.WithTimeout(context.WithValue(t.Context(), soleAttempt{}, true), time.Minute)
-	defer cancel()
-	conn, err := cluster.open(ctx, member, []netip.AddrPort{netip.MustParseAddrPort(member.Host)})
-	if err != nil {
-		t.Fatal(err)
-	}
-	failure := cluster.identify(ctx, conn)
-	if failure == nil || ctx.Err() != nil {
-		t.Fatalf("the attempt has ended with %v, and its caller with %v", failure, ctx.Err())
-	}
-}

@@ -22,7 +22,7 @@ const (
 	maxRemembered = 1024
 )
 
-// addresses returns those of an endpoint, from the one that has not failed for longest.
+// addresses returns those of an endpoint, from the one that has not failed for longest. Avoided ones come last.
 func (c *Cluster) addresses(ctx context.Context, member *url.URL) ([]netip.AddrPort, error) {
 	c.mu.Lock()
 	var impatient <-chan time.Time
@@ -44,7 +44,13 @@ func (c *Cluster) addresses(ctx context.Context, member *url.URL) ([]netip.AddrP
 	if c.resolved[member.Host] == nil {
 		return nil, err
 	}
-	byFailure := func(a, b netip.AddrPort) int { return slices.Index(c.failed, a) - slices.Index(c.failed, b) }
+	rank := func(address netip.AddrPort) int {
+		if c.isAvoided(address) {
+			return maxRemembered
+		}
+		return slices.Index(c.failed, address)
+	}
+	byFailure := func(a, b netip.AddrPort) int { return rank(a) - rank(b) }
 	return slices.SortedStableFunc(slices.Values(c.resolved[member.Host]), byFailure), nil
 }
 

@@ -33,6 +33,13 @@ const (
 	Unauthenticated    Code = 16
 )
 
+// The reasons with which the cluster refuses the ticket of a write, and the metadata of its outcome.
+const (
+	writeForgotten = "WRITE_FORGOTTEN"
+	writeOvertaken = "WRITE_OVERTAKEN"
+	writeFinal     = "Holdfast-Write-Final"
+)
+
 // ErrClosed is the error of calls after Close.
 var ErrClosed = errors.New("the connections are closed")
 
@@ -51,10 +58,12 @@ type Error struct {
 	Relogin bool
 	// Stays means that the session's next stream should use the same connection.
 	Stays bool
-	// InDoubt means that a write was sent and not answered.
-	InDoubt bool
+	// IsFinal means that this is the outcome of all attempts of a numbered write.
+	IsFinal bool
 	// Cluster is that of a member for which the call was not meant.
 	Cluster string
+	// lacksRoute means that the member or its proxy does not know the method.
+	lacksRoute bool
 }
 
 func (e *Error) Error() string { return e.Endpoint + ": " + e.Message }
@@ -139,7 +148,10 @@ func status(endpoint string, trailers http.Header) *Error {
 	failure.NoEffect = failure.Code == ResourceExhausted || failure.lacksLeader()
 	failure.Stays = trailers.Get("Holdfast-Attach-Here") != ""
 	failure.Cluster = trailers.Get("Holdfast-Cluster")
-	if failure.Cluster != "" || failure.says("not supported for learner") {
+	failure.IsFinal = trailers.Get(writeFinal) != ""
+	failure.lacksRoute = failure.Code == Unimplemented
+	refusesTicket := failure.Reason == writeForgotten || failure.Reason == writeOvertaken
+	if failure.Cluster != "" || refusesTicket || failure.says("not supported for learner") {
 		failure.Code, failure.NoEffect = Unavailable, true
 	}
 	return failure
@@ -164,6 +176,8 @@ func notGRPC(endpoint string, status int) *Error {
 		failure.Code = Unauthenticated
 	case http.StatusForbidden:
 		failure.Code = PermissionDenied
+	case http.StatusNotFound, http.StatusNotImplemented:
+		failure.lacksRoute = true
 	}
 	return failure
 }
@@ -179,7 +193,7 @@ func unsent(endpoint string, cause error) *Error {
 
 // before returns a copy, as the error of a call that was not sent because this step before it has failed.
 func (e Error) before() *Error {
-	e.NoEffect = true
+	e.NoEffect, e.lacksRoute = true, false
 	return &e
 }
 

@@ -17,7 +17,7 @@ import (
 const (
 	// A login waits behind those of a whole fleet, and a new one would go to the end of that queue.
 	loginTimeout = 2 * time.Minute
-	// Calls move to a new connection every few seconds meanwhile. Beyond maxLogins, a login replaces the newest, so that
+	// Calls may move to new connections meanwhile. Beyond maxLogins, a login replaces the newest, so that
 	// the others keep their places in the queue.
 	maxLogins = 8
 )
@@ -37,11 +37,11 @@ type login struct {
 	// hasSwitched means that the password has changed, and the session may still have a token of the former one.
 	hasSwitched bool
 	// running has the unanswered logins from the oldest on, at most one for each connection.
-	running []*check
+	running []*loginCall
 }
 
-// A check is one call of Authenticate. It outlasts its callers, until any has succeeded or it is replaced.
-type check struct {
+// A loginCall is one call of Authenticate. It outlasts its callers, until any has succeeded or it is replaced.
+type loginCall struct {
 	conn   *conn
 	cancel context.CancelFunc
 	// failure is set before done is closed.
@@ -120,8 +120,8 @@ func (l *login) loggedIn(ctx context.Context, conn *conn) (*string, *Error) {
 }
 
 // joinOrBegin returns the login that a caller on conn waits for. It needs mu.
-func (l *login) joinOrBegin(conn *conn) *check {
-	if at := slices.IndexFunc(l.running, func(it *check) bool { return it.conn == conn }); at >= 0 {
+func (l *login) joinOrBegin(conn *conn) *loginCall {
+	if at := slices.IndexFunc(l.running, func(it *loginCall) bool { return it.conn == conn }); at >= 0 {
 		return l.running[at]
 	}
 	if len(l.running) >= maxLogins {
@@ -130,7 +130,7 @@ func (l *login) joinOrBegin(conn *conn) *check {
 		l.end(newest, Silence(newest.conn.url.String()))
 	}
 	ctx, cancel := context.WithTimeoutCause(context.Background(), loginTimeout, ErrSilent)
-	own := &check{conn: conn, cancel: cancel, done: make(chan struct{})}
+	own := &loginCall{conn: conn, cancel: cancel, done: make(chan struct{})}
 	l.running = append(l.running, own)
 	go func() {
 		failure := l.logIn(ctx, conn)
@@ -142,7 +142,7 @@ func (l *login) joinOrBegin(conn *conn) *check {
 }
 
 // end wakes the callers of a login, unless it has ended already. It needs mu.
-func (l *login) end(ended *check, failure *Error) {
+func (l *login) end(ended *loginCall, failure *Error) {
 	if at := slices.Index(l.running, ended); at >= 0 {
 		l.running = slices.Delete(l.running, at, at+1)
 		ended.failure = failure

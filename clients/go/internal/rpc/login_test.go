@@ -22,7 +22,7 @@ func TestEachConnectionHasOneLoginAndAtTheLimitReplacesTheNewest(t *testing.T) {
 	l := newLogin("app", password.Fixed("secret"), nil)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	var begun []*check
+	var begun []*loginCall
 	for number := range maxLogins + 1 {
 		conn, err := cluster.open(t.Context(), member, []netip.AddrPort{netip.MustParseAddrPort(member.Host)})
 		if err != nil {

@@ -9,8 +9,6 @@ import (
 	"net/url"
 	"slices"
 	"time"
-
-	"holdfast.invalid/holdfast/internal/protocol"
 )
 
 const (
@@ -67,9 +65,9 @@ func (c *Cluster) known(member *url.URL) []netip.AddrPort {
 }
 
 // IsAway reports whether the client prefers another address than that of the line. It prefers none among proxies,
-// which choose the member themselves.
+// which choose the member themselves, and none that it avoids.
 func (c *Cluster) IsAway(line *Line) bool {
-	if c.options.ListedOrder || c.AddressCount() < protocol.FewestMembers {
+	if c.options.ListedOrder || c.mayHaveProxies() || c.AvoidsPreferred() {
 		return false
 	}
 	c.mu.Lock()

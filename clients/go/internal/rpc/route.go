@@ -25,12 +25,8 @@ const (
 	soleQuestions = 5
 )
 
-// connect opens a connection to a member of the client's own cluster.
-func (c *Cluster) connect(ctx context.Context, member *url.URL) (*conn, *Error) {
-	addresses, failure := c.locate(ctx, member)
-	if failure != nil {
-		return nil, failure
-	}
+// openVerified returns a connection to a member of the client's own cluster.
+func (c *Cluster) openVerified(ctx context.Context, member *url.URL, addresses []netip.AddrPort) (*conn, *Error) {
 	conn, failure := c.idleOrNew(ctx, member, addresses)
 	if failure != nil {
 		return nil, failure
@@ -145,24 +141,17 @@ func (c *Cluster) identify(ctx context.Context, conn *conn) *Error {
 	if conn.isIdentified.Load() {
 		return nil
 	}
-	if ctx.Value(soleAttempt{}) != nil {
-		// A long DialTimeout must not keep all calls at a member that has accepted the connection and is silent.
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeoutCause(ctx, c.options.Patience, ErrSilent)
-		defer cancel()
-	}
-	presumed := conn.cluster
-	conn.cluster = question
-	_, failure := conn.unary(ctx, wire.GetLockMethod, nil)
+	call := exchange{method: wire.GetLockMethod, cluster: question, body: framed(nil), receive: func([]byte) bool { return true }}
+	_, failure := conn.run(ctx, call, "")
 	if failure == nil || failure.Code == InvalidArgument {
 		const text = "it names no cluster: it is not Holdfast, or a proxy removes metadata"
 		failure = &Error{Endpoint: conn.url.String(), Code: Unimplemented, Message: text}
 	}
-	if conn.cluster = failure.Cluster; conn.cluster == "" {
-		conn.cluster = presumed
+	if failure.Cluster == "" {
 		c.avoid(conn.address)
 		return failure
 	}
+	conn.cluster = failure.Cluster
 	conn.isIdentified.Store(true)
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -30,15 +30,16 @@ type Attempt struct {
 	// Present is the stream that it would replace, or nil.
 	Present *Line
 	// Connected is called before the call begins, and Accepted at the headers of its response.
-	Connected func(*Line)
+	Connected func()
 	Accepted  func()
 	Receive   func([]byte) error
 }
 
-// A Line is a stream that is ready for its first message.
+// A Line is a Session stream, from its attempt on.
 type Line struct {
 	Outbox *Outbox
 
+	target target
 	id     protocol.StreamID
 	conn   *conn
 	member int
@@ -59,21 +60,31 @@ type sessionLogin struct {
 	refusedAt time.Time
 }
 
-// Session runs a Session stream until it fails, ctx ends or Receive returns an error. It never returns nil.
-func (c *Cluster) Session(ctx context.Context, attempt Attempt) *Error {
-	line := &Line{Outbox: NewOutbox(), id: attempt.ID, member: attempt.Member}
+// NewLine returns the line for an attempt, which ends with ctx.
+func (c *Cluster) NewLine(ctx context.Context, attempt Attempt) *Line {
+	own := target{member: c.member(attempt.Member), gone: ctx, ready: make(chan struct{})}
+	return &Line{Outbox: NewOutbox(), target: own, id: attempt.ID, member: attempt.Member}
+}
+
+// Session runs a line until it fails or ends, or Receive returns an error. It never returns nil.
+func (c *Cluster) Session(attempt Attempt, line *Line) *Error {
+	ctx := line.target.gone
 	defer line.Outbox.Close()
 	defer c.vacate(line)
 	failure := c.connectLine(ctx, attempt, line)
 	if failure != nil {
 		return failure
 	}
+	c.aim(&line.target, line.conn.address)
 	if attempt.Need == protocol.NeedOpen || attempt.Need == protocol.NeedLogin {
 		failure = c.verify(ctx, line.conn)
 	} else {
 		failure = c.presume(ctx, line.conn)
 	}
 	if failure == nil {
+		c.mu.Lock()
+		line.target.reach(line.conn)
+		c.mu.Unlock()
 		failure = c.chooseToken(ctx, attempt, line)
 	}
 	if failure == nil {
@@ -107,7 +118,7 @@ func (c *Cluster) connectLine(ctx context.Context, attempt Attempt, line *Line) 
 	isExcluded := func(address netip.AddrPort) bool {
 		return attempt.Need == protocol.NeedMove && address == attempt.Present.conn.address
 	}
-	member := c.member(attempt.Member)
+	member := line.target.member
 	c.mu.Lock()
 	kept := c.kept
 	isCurrent := kept != nil && kept.generation == c.generation && !attempt.IsForPreferred
@@ -130,14 +141,16 @@ func (c *Cluster) connectLine(ctx context.Context, attempt Attempt, line *Line) 
 	if addresses = slices.DeleteFunc(addresses, isExcluded); len(addresses) == 0 {
 		return unsent(member.String(), errors.New("it has no other address"))
 	}
-	line.conn, failure = c.idleOrNew(ctx, member, c.occupy(line, addresses))
+	addresses = c.occupy(line, addresses)
+	c.aim(&line.target, addresses[0])
+	line.conn, failure = c.idleOrNew(ctx, member, addresses)
 	return failure
 }
 
 // occupy chooses the first address of each family that has no running attempt. Otherwise all attempts at a name would
 // end up at the one member that hangs instead of refusing.
 func (c *Cluster) occupy(line *Line, addresses []netip.AddrPort) []netip.AddrPort {
-	if c.AddressCount() < protocol.FewestMembers {
+	if c.mayHaveProxies() {
 		return addresses
 	}
 	c.mu.Lock()
@@ -215,7 +228,8 @@ func (c *Cluster) logIn(ctx context.Context, line *Line) (*string, *Error) {
 
 func (c *Cluster) converse(ctx context.Context, attempt Attempt, line *Line) *Error {
 	var err error
-	call := exchange{method: wire.SessionMethod, metadata: http.Header{}, body: line.Outbox, accepted: attempt.Accepted}
+	call := exchange{method: wire.SessionMethod, body: line.Outbox, accepted: attempt.Accepted}
+	call.metadata = http.Header{"Holdfast-Heartbeat": {"true"}}
 	call.receive = func(message []byte) bool {
 		err = attempt.Receive(message)
 		return err == nil
@@ -226,7 +240,7 @@ func (c *Cluster) converse(ctx context.Context, attempt Attempt, line *Line) *Er
 	if c.options.HasDefaultTTL {
 		call.metadata.Set("Holdfast-Default-Ttl", "1")
 	}
-	attempt.Connected(line)
+	attempt.Connected()
 	_, failure := line.login.runWith(ctx, line.conn, call, line.token)
 	return cmp.Or(failure, broken(line.conn.url.String(), cmp.Or(err, errStreamEnded)))
 }
@@ -260,11 +274,11 @@ func (c *Cluster) noteRefusal(line *Line, failure *Error) {
 func (c *Cluster) dispose(ctx context.Context, need protocol.Need, line *Line, failure *Error) {
 	conn, isWanted := line.conn, ctx.Err() == nil
 	// A proxy may choose another member for a new connection, but a member's own answer would be the same.
-	mayIdle := isWanted && failure.lacksLeader() && c.AddressCount() >= protocol.FewestMembers
+	mayIdle := isWanted && failure.lacksLeader() && !c.mayHaveProxies()
 	// A proxy that balances calls may give a foreign member the first of each connection.
 	mayStay := isWanted && (failure.Stays || failure.Relogin || failure.Cluster != "")
 	c.mu.Lock()
-	shared := c.shared
+	defer c.mu.Unlock()
 	// A return has only one attempt.
 	mayRetry := !line.isRetry && need != protocol.NeedReturn
 	failure.Stays = mayStay && (mayRetry || line.wasAttached) && c.kept == nil
@@ -276,11 +290,6 @@ func (c *Cluster) dispose(ctx context.Context, need protocol.Need, line *Line, f
 		c.idle = append(c.idle, conn)
 	default:
 		conn.release()
-	}
-	c.mu.Unlock()
-	if context.Cause(ctx) == ErrSilent && shared != nil && shared.address == conn.address {
-		c.leave(shared)
-		shared.abandon()
 	}
 }
 

@@ -6,7 +6,6 @@ import "slices"
 const (
 	WatchMethod         = "/holdfast.v1.Locks/Watch"
 	GetLockMethod       = "/holdfast.v1.Locks/Get"
-	ProclaimMethod      = "/holdfast.v1.Elections/Proclaim"
 	ObserveMethod       = "/holdfast.v1.Elections/Observe"
 	TxnMethod           = "/etcdserverpb.KV/Txn"
 	RangeMethod         = "/etcdserverpb.KV/Range"
@@ -14,6 +13,7 @@ const (
 	PutMethod           = "/etcdserverpb.KV/Put"
 	DeleteMethod        = "/etcdserverpb.KV/DeleteRange"
 	GuardedDeleteMethod = "/holdfast.v1.Keys/DeleteRange"
+	OpenWriterMethod    = "/holdfast.v1.Keys/OpenWriter"
 	AuthenticateMethod  = "/etcdserverpb.Auth/Authenticate"
 )
 
@@ -107,11 +107,6 @@ func DecodeLock(data []byte) (lock Lock, hasLock bool, err error) {
 		lock.Holders = places(2)
 	}
 	return lock, response.has(2), *response.err
-}
-
-// EncodeProclaim returns a ProclaimRequest.
-func EncodeProclaim(name string, term int64, value string) []byte {
-	return encoder{}.string(1, name).uint(2, uint64(term)).string(3, value)
 }
 
 // EncodeObserve returns an ObserveRequest.

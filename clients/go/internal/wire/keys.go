@@ -20,6 +20,17 @@ func EncodePut(key, value string) []byte {
 	return encoder{}.string(1, key).string(2, value)
 }
 
+// EncodeValueChange returns a PutRequest that keeps the lease of its key, which must exist.
+func EncodeValueChange(key, value string) []byte {
+	return encoder(EncodePut(key, value)).bool(6, true)
+}
+
+// DecodeOpenWriter decodes an OpenWriterResponse. EncodeLease returns the request.
+func DecodeOpenWriter(data []byte) (lease, ttlSeconds int64, err error) {
+	response := decode(data)
+	return response.int(1), response.int(2), *response.err
+}
+
 // EncodeDelete returns the DeleteRangeRequest for one key.
 func EncodeDelete(key string) []byte {
 	return encoder{}.string(1, key)

@@ -95,7 +95,7 @@ type (
 		Places []Held
 	}
 	Held struct {
-		Name        string
+		Name, Key   string
 		Limit, Slot uint32
 		Floor       int64
 	}
@@ -126,6 +126,8 @@ type (
 	Left   struct{ ID uint64 }
 	Closed struct{}
 	Move   struct{}
+	// Heartbeat is the empty response.
+	Heartbeat struct{}
 )
 
 // A Command is the kind of request that was refused.
@@ -167,6 +169,9 @@ const (
 
 // DecodeResponse decodes a SessionResponse. An unknown variant gives nil.
 func DecodeResponse(data []byte) (Response, error) {
+	if len(data) == 0 {
+		return Heartbeat{}, nil
+	}
 	outer := decode(data)
 	var response Response
 	for field := range outer.fields {
@@ -184,7 +189,7 @@ var responseVariants = map[uint64]func(decoder) Response{
 	4: func(d decoder) Response {
 		granted := Granted{ID: d.uint(1), Token: d.int(2)}
 		for _, p := range d.repeated(4) {
-			held := Held{Name: p.string(1), Limit: p.uint32(4), Slot: p.uint32(5), Floor: p.int(6)}
+			held := Held{Name: p.string(1), Key: p.string(2), Limit: p.uint32(4), Slot: p.uint32(5), Floor: p.int(6)}
 			granted.Places = append(granted.Places, held)
 		}
 		return granted
