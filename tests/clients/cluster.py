@@ -215,6 +215,12 @@ class Cluster(ExitStack):
         with urlopen(request, timeout=PATIENCE.get()) as answer:
             return json.load(answer)
 
+    def applied(self) -> int:
+        """The number of entries that are committed."""
+        # This read waits until the member has applied them all.
+        self.post("/v3/kv/range", {"key": "YQ=="})
+        return int(self.post("/v3/maintenance/status", {})["raftAppliedIndex"])
+
     def add_user(self, name: str, password: str, prefix: str) -> None:
         self.etcdctl("user", "add", f"{name}:{password}")
         self.etcdctl("role", "add", name)

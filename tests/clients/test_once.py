@@ -466,15 +466,10 @@ def test_the_command_and_http_commit_no_more_than_they_must(single: Cluster) -> 
 def takes_entries(cluster: Cluster, most: int, call: Callable[[str], None]) -> None:
     """Passes new ids to `call`, until none of the leader's own entries falls into a round."""
 
-    def applied() -> int:
-        # This read waits until the member has applied all that is committed.
-        cluster.post("/v3/kv/range", {"key": "YQ=="})
-        return int(cluster.post("/v3/maintenance/status", {})["raftAppliedIndex"])
-
     def fits() -> bool:
-        before = applied()
+        before = cluster.applied()
         call(uuid4().hex)
-        print("entries:", count := applied() - before)
+        print("entries:", count := cluster.applied() - before)
         return count <= most
 
     eventually(f"a call takes at most {most} entries", fits)

@@ -6,6 +6,7 @@ import pytest
 
 from cluster import Cluster
 from drivers import CLIENTS, lock
+from inbox import now
 from test_abilities import remove_waiter
 from test_keys import compact
 
@@ -13,7 +14,10 @@ from test_keys import compact
 TTL = 3600
 # The member removes the waiters of a client that has been absent for 3 s.
 BEYOND_ABSENCE = 6
-TRIES = 50
+TRIES = 20
+WAITERS = 100
+# The leader and the renewals of one session add at most so many entries in a second.
+OTHER_ENTRIES = 2
 
 
 def test_a_killed_waiter_does_not_stop_its_lock_and_a_killed_holder_keeps_it(
@@ -92,3 +96,19 @@ def test_loops_outlast_an_error_of_the_library_in_their_work(single: Cluster) ->
     for loop in loops:
         loop.granted()
         loop.guard("put", key="k", value="after").succeeds()
+
+
+def test_idle_waiters_commit_nothing_and_a_hand_over_takes_one_entry(
+    single: Cluster, client: str
+) -> None:
+    driver = single.connect(client)
+    gate = driver.hold(lock("a"))
+    # Their work returns as soon as it begins.
+    waiters = [driver.acquire(lock("a")).release() for _ in range(WAITERS)]
+    single.await_places("a", WAITERS + 1)
+    began, before = now(), single.applied()
+    time.sleep(BEYOND_ABSENCE)
+    gate.release()
+    for waiter in waiters:
+        waiter.succeeds()
+    assert single.applied() - before <= WAITERS + 1 + OTHER_ENTRIES * (now() - began)
