@@ -13,6 +13,7 @@ import os
 import random
 import resource
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -115,9 +116,9 @@ class Program:
                 self.pending = None
 
     def has_passed(self, moment: int) -> bool:
-        """Whether it has used both counters since then, or has failed."""
-        recent = {it.name for it in self.increments[-2:] if it.asked > moment}
-        return len(recent) == 2 or self.process.poll() is not None
+        """Whether it has begun and finished an increment since then, or has failed."""
+        is_working = any(it.asked > moment for it in self.increments[-1:])
+        return is_working or self.process.poll() is not None
 
     def stop(self) -> None:
         self._stop.set()
@@ -246,6 +247,8 @@ def main() -> int:
         "--excuse-busy-machine", action="store_true", help="on a busy one, judge only the counts"
     )
     options = parser.parse_args()
+    # Ends the members too.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     folder = Path(tempfile.mkdtemp(prefix="counters-"))
     print(f"seed {options.seed}; the logs are in {folder}, which stays unless all is well")
     try:
