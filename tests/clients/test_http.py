@@ -139,6 +139,8 @@ def test_a_removed_waiter_is_told_why_and_does_not_return(single: Cluster) -> No
     poll = {"name": "deploy", "request_id": uuid4().hex, "keep_place_seconds": 60}
     call(single, "acquire", **poll).expect(409)
     remove_waiter()
+    revision = single.post("/v3/kv/put", {"key": encoded("k")})["header"]["revision"]
+    single.post("/v3/kv/compaction", {"revision": revision, "physical": True})
     for told in (waiter, call(single, "acquire", **poll)):
         answer = told.expect(410)
         assert (answer["error"], answer["cause"]) == ("lost", "forced")
@@ -216,6 +218,27 @@ def test_a_caller_that_is_gone_blocks_no_queue(single: Cluster) -> None:
     call(single, "acquire", **terms, request_id=str(uuid4()), keep_place_seconds=0.5).expect(409)
     single.await_places("a", 1)
     assert single.etcdctl("lease", "list").startswith("found 1 lease")
+
+
+def test_a_kept_place_loses_its_grant_only_if_its_caller_has_hung_up(single: Cluster) -> None:
+    def polling(name: str) -> dict[str, Any]:
+        return {
+            "name": name,
+            "request_id": name * 32,
+            "ttl_seconds": 600,
+            "keep_place_seconds": 300,
+        }
+
+    holds = [call(single, "acquire", name=name).expect(200) for name in "ab"]
+    call(single, "acquire", **polling("a")).expect(409)
+    dead = call(single, "acquire", **polling("b"), wait_seconds=600)
+    single.await_places("b", 2)
+    dead.hang_up()
+    for held in holds:
+        call(single, "release", handle=held["handle"]).expect(200)
+    call(single, "acquire", name="b", wait_seconds=100).expect(200)
+    call(single, "acquire", name="a").expect(409)
+    assert call(single, "acquire", **polling("a")).expect(200)["token"] == holds[1]["token"] + 1
 
 
 @pytest.mark.parametrize("leads", [True, False])

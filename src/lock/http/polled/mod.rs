@@ -29,6 +29,7 @@ use self::opening::Opened;
 pub use self::renewal::{Pacing, Renewed, renew};
 use crate::inspect::locks::NotGranted;
 use crate::jobs::record::Verdict;
+use crate::session::leader::ABSENT_AFTER;
 use crate::session::leader::loss::loss_from_release;
 use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
@@ -139,6 +140,10 @@ impl Answer {
         self.0.as_ref().is_some_and(|sender| !sender.is_closed())
     }
 
+    fn has_hung_up(&self) -> bool {
+        self.0.as_ref().is_some_and(oneshot::Sender::is_closed)
+    }
+
     /// Returns when the caller has hung up or has been answered.
     async fn closed(&mut self) {
         if let Some(sender) = &mut self.0 {
@@ -214,10 +219,11 @@ impl Polled {
         let is_closed = keep.is_some_and(|keep| keep.is_zero())
             && matches!(acquired, Ok(Acquired::Busy(..) | Acquired::Settled(_)))
             && self.propose(epoch, SessionAction::Close).await.is_ok();
+        let has_hung_up = answer.has_hung_up();
         let is_delivered = answer.send(acquired);
         let is_finished = is_closed || is_granted && is_delivered;
         if let Some(keep) = keep.filter(|_| !is_finished) {
-            self.close_after(keep, epoch).await;
+            self.close_after(keep, epoch, has_hung_up).await;
         }
     }
 
@@ -297,6 +303,10 @@ impl Polled {
     fn earlier_removal(&self, enter: &Enter) -> Option<ForcedRelease> {
         let name = &enter.wants[0].name;
         let is_own = |forced: &ForcedRelease| {
+            if let Some(request) = forced.request {
+                return request == (self.lease, self.id);
+            }
+            // Before cluster version 7 only the history has the key, until it is compacted.
             let key = enter.key(self.lease, name);
             self.node.replica.view().has_created(forced.token, |it| it.key() == key)
         };
@@ -307,19 +317,25 @@ impl Polled {
     /// Ends the session after `keep`, unless a later attempt has taken it over. If this member stops earlier, the place
     /// stays for the caller's next poll, or until its lease ends.
     ///
-    /// No poll can succeed without a leader, so `keep` begins again after an outage.
-    async fn close_after(&self, keep: Duration, epoch: u64) {
-        let mut due = Instant::now() + keep;
+    /// A caller that has hung up may have died, so its grant stays only as long as that of a closed stream. No work runs under it,
+    /// because only a later attempt could report it.
+    ///
+    /// No poll can succeed without a leader, so these times begin again after an outage.
+    async fn close_after(&self, keep: Duration, epoch: u64, has_hung_up: bool) {
+        let mut since = Instant::now();
         let mut has_leader = self.node.replica.has_leader();
         let mut stopping = self.node.replica.stopping();
         let changes = self.node.changed_requests(self.lease);
         while self.check_epoch(epoch).is_ok() && !keep.is_zero() {
             let is_led = *has_leader.borrow_and_update();
+            let blocks_others = has_hung_up && self.granted().is_some();
+            let due = since + if blocks_others { keep.min(ABSENT_AFTER) } else { keep };
             tokio::select! {
                 biased;
                 () = changes.session_changed() => {}
+                () = changes.any() => drop(changes.take()),
                 Ok(()) = has_leader.changed() => if !is_led {
-                    due = Instant::now() + keep;
+                    since = Instant::now();
                 },
                 () = sleep_until(due), if is_led => break,
                 () = until_true(&mut stopping) => return,

@@ -63,7 +63,7 @@ const LAST_ORDERS: Duration = Duration::from_millis(500);
 /// An idle stream keeps room for this many orders and messages.
 const IDLE_CAPACITY: usize = 4;
 /// How much cluster time a client that has closed its stream has to attach again, before its waiters get no turn.
-const ABSENT_AFTER: Duration = Duration::from_secs(3);
+pub(crate) const ABSENT_AFTER: Duration = Duration::from_secs(3);
 /// The pause before a Leave is proposed again that an alarm or a limit has refused.
 const LEAVE_PAUSE: Duration = Duration::from_millis(200);
 
