@@ -11,21 +11,25 @@
 //! | Leader, Observe | read the first key, and follow its changes: [`leader`], [`observer`] |
 //!
 //! [`etcd_service`] has etcd's form of these calls, and [`service`] that of `holdfast.v1`, which adds owners and limited waits.
+//!
+//! A [`group`] is a queue whose entries all hold, and share out work.
 
 mod etcd_service;
+pub mod group;
 mod leader;
 mod observer;
 mod service;
 
-/// Serves both forms. Clones share their observers.
+/// Serves both forms. Clones share their observers and groups.
 #[derive(Clone)]
 pub struct ElectionServices {
     queues: holdfast_lock::QueueServices,
     observed: std::sync::Arc<observer::Observed>,
+    pub groups: std::sync::Arc<group::Groups>,
 }
 
 impl ElectionServices {
     pub fn new(queues: holdfast_lock::QueueServices) -> ElectionServices {
-        ElectionServices { queues, observed: Default::default() }
+        ElectionServices { queues, observed: Default::default(), groups: Default::default() }
     }
 }
