@@ -39,6 +39,8 @@ const FILES: &[&str] = &[
     "holdfast/v1/jobs.proto",
     "holdfast/v1/losses.proto",
     "holdfast/v1/keys.proto",
+    "holdfast/v1/channels.proto",
+    "holdfast/v1/changes.proto",
 ];
 
 /// Texts of the generated code and their replacements. tonic's call types are monomorphized for each method, while

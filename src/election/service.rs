@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use prost::Message;
 use tonic::{Request, Response, Status};
 
@@ -10,6 +10,7 @@ use crate::ElectionServices;
 use crate::leader::{self, ElectionState};
 use crate::observer::Observer;
 use holdfast_base::types::{LeaseId, Timestamp};
+use holdfast_fairness::budget::Charge;
 use holdfast_lock::etcd::acquire::Terms;
 use holdfast_lock::inspect::locks;
 use holdfast_messages::pb::holdfastpb as pb;
@@ -132,20 +133,28 @@ impl Elections for ElectionServices {
         let name = checked_name(request.name)?;
 
         let caller = authorize_read(node, &metadata, &name).await?;
-        let observer =
-            Observer::begin(&self.observed, node, name.clone(), request.after_revision, charge);
-        let observer = observer.await.map_err(status::holdfast_status)?;
+        let stream = self.follow(name.clone(), request.after_revision, charge).await?;
         check_auth_unchanged(node, &caller)?;
         let rights = StreamRights::new(node.clone(), &caller);
-        let range = queue_range(&name);
-        let own = node.clone();
-        let stream = observer
-            .follow()
-            .map_ok(move |state| response(&own, state))
-            .map_err(status::holdfast_status);
-        let stream = rights.guard(range, status::holdfast_status, stream);
+        let stream = rights.guard(queue_range(&name), status::holdfast_status, stream);
         let stream = heartbeat.add_to(until_leaderless(node, stream));
         Ok(Response::new(PollOnWake::new(stream).boxed()))
+    }
+}
+
+impl ElectionServices {
+    /// The changes of the leader of `name` after `revision`, as Observe reports them. The caller checks the rights.
+    pub async fn follow(
+        &self,
+        name: Bytes,
+        revision: i64,
+        charge: Charge,
+    ) -> Result<impl Stream<Item = Result<pb::ObserveResponse, Status>> + Send + use<>, Status>
+    {
+        let node = self.queues.node.clone();
+        let observer = Observer::begin(&self.observed, &node, name, revision, charge).await;
+        let states = observer.map_err(status::holdfast_status)?.follow();
+        Ok(states.map_ok(move |state| response(&node, state)).map_err(status::holdfast_status))
     }
 }
 

@@ -26,7 +26,7 @@ pub mod kv;
 pub mod lease;
 pub mod maintenance;
 pub mod numbered;
-mod packed_events;
+pub mod packed_events;
 mod range_stream;
 pub mod send_times;
 pub mod timings;

@@ -59,7 +59,8 @@ fn pack_one(cached: &mut [Option<CachedEvent>], event: &Event) -> Bytes {
     packed
 }
 
-fn convert(event: &Event) -> mvccpb::Event {
+/// The event as clients see it.
+pub fn convert(event: &Event) -> mvccpb::Event {
     let record = &event.record;
     let (kind, kv) = if record.is_tombstone() {
         let kv = mvccpb::KeyValue {

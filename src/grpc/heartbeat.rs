@@ -16,7 +16,7 @@ use tonic::{Request, Status};
 use holdfast_node::Node;
 
 static HEARTBEAT: HeaderName = HeaderName::from_static("holdfast-heartbeat");
-const INTERVAL: Duration = Duration::from_secs(2);
+pub const INTERVAL: Duration = Duration::from_secs(2);
 /// A heartbeat may rely on a read barrier of this age, so thousands of streams need only a few in a second.
 const MAX_AGE: Duration = Duration::from_millis(250);
 
@@ -71,7 +71,8 @@ impl Heartbeat {
     }
 }
 
-async fn next_beat(node: &Node, timer: &mut Timer, interval: Duration) {
+/// Waits for `timer`, and then until this member is up to date. After a failure it tries again in `interval`.
+pub async fn next_beat(node: &Node, timer: &mut Timer, interval: Duration) {
     loop {
         timer.as_mut().await;
         if node.reader.was_up_to_date_within(MAX_AGE)

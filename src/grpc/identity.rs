@@ -20,6 +20,11 @@ pub fn cluster_name(node: &Node) -> String {
     }
 }
 
+/// Whether a call with these `headers` names a cluster.
+pub fn is_named(headers: &HeaderMap) -> bool {
+    headers.contains_key(&CLUSTER)
+}
+
 /// The answer to a call with these `headers`, if it must not be served here.
 pub fn refusal(node: &Node, headers: &HeaderMap) -> Option<Status> {
     let wanted = headers.get(&CLUSTER)?.to_str().unwrap_or_default();

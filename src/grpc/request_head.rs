@@ -62,7 +62,7 @@ fn is_timeout(value: &HeaderValue) -> bool {
 pub fn purpose(path: &str) -> Purpose {
     match path.rsplit_once('/').map_or(path, |(_, method)| method) {
         "Session" | "LeaseKeepAlive" | "LeaseRevoke" | "Unlock" | "Resign" | "Release"
-        | "ReportCrash" => Purpose::Keeping,
+        | "ReportCrash" | "Listen" | "Send" => Purpose::Keeping,
         "keepalive" | "renew" | "revoke" | "unlock" | "resign" | "release" => Purpose::Keeping,
         _ => Purpose::Other,
     }
@@ -70,7 +70,7 @@ pub fn purpose(path: &str) -> Purpose {
 
 /// Whether a call may depend on the entries that this member has applied. A follower only forwards a session.
 pub fn reads_own_state(path: &str) -> bool {
-    path != "/holdfast.v1.Locks/Session"
+    path != "/holdfast.v1.Locks/Session" && !path.starts_with("/holdfast.v1.Channels/")
 }
 
 /// Whether the content type is JSON. No form of another site can have it, even in a browser that sends no origin.

@@ -61,12 +61,13 @@ pub fn call_kind(path: &str, is_stream: bool) -> CallKind {
     let waits = matches!(method, "Lock" | "Campaign" | "Acquire");
     let is_never_refused = matches!(
         method,
-        "Unlock" | "Resign" | "Release" | "LeaseRevoke" | "ReportCrash" | "LeaseKeepAlive"
+        "Unlock" | "Resign" | "Release" | "LeaseRevoke" | "ReportCrash" | "LeaseKeepAlive" | "Send"
     );
-    let uses_locks = waits || is_never_refused || matches!(method, "Session" | "LeaseGrant");
+    let is_session = matches!(method, "Session" | "Listen");
+    let uses_locks = waits || is_never_refused || is_session || method == "LeaseGrant";
     let is_lasting = is_stream || waits;
     // Session decides when its first message shows whether a holder returns.
-    let may_return = matches!(method, "Session" | "LeaseKeepAlive");
+    let may_return = is_session || method == "LeaseKeepAlive";
     // A backup has its own limit, and must be possible even if an administrator's clients leak.
     let is_exempt = may_return || method == "Snapshot";
     CallKind {
@@ -75,7 +76,7 @@ pub fn call_kind(path: &str, is_stream: bool) -> CallKind {
         uses_locks,
         // The keep-alive stream that follows a grant cannot be refused.
         is_new_work: is_lasting && !is_exempt || method == "LeaseGrant",
-        is_lock_stream: is_stream && path.starts_with("/holdfast.v1.Locks/"),
+        is_lock_stream: is_session || is_stream && path.starts_with("/holdfast.v1.Locks/"),
         is_holding: matches!(method, "LeaseKeepAlive"),
     }
 }

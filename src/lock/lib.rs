@@ -19,8 +19,8 @@
 //! | module | serves |
 //! | --- | --- |
 //! | [`etcd`] | etcd's Lock and Unlock, and our own Acquire. **Start here.** Campaign in `election/` uses the same steps. |
-//! | [`session`] | the stream Session, for all locks of a process |
-//! | [`http`] | `/v1/locks`, over plain HTTP |
+//! | [`session`] | the stream Session, for all locks of a process, and its form for HTTP |
+//! | [`http`] | `/v1/locks`, for scripts that take one lock over HTTP |
 //! | [`jobs`] | the records of jobs that run once, for sessions and HTTP |
 //! | [`inspect`] | listings, watches and the history |
 //! | [`service`] | the Locks service of `holdfast.v1`, which passes its calls to the modules above, and to [`release`] |

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -58,6 +59,8 @@ const MAX_INLINE_PLACES: usize = 256;
 /// A place in a list takes about as much memory as this many ids.
 const ITEMS_PER_PLACE: usize = 16;
 
+/// Clones share everything.
+#[derive(Clone)]
 pub struct LocksService {
     queues: QueueServices,
     /// Has a permit for each of [`MAX_STREAMS`].
@@ -71,6 +74,16 @@ impl LocksService {
     pub fn new(queues: QueueServices, movable: Arc<MovableStreams>) -> LocksService {
         let streams = Arc::new(Semaphore::new(MAX_STREAMS));
         LocksService { queues, streams, uplink: Arc::default(), movable }
+    }
+
+    /// Begins the stream of a session, whose client sends the messages of `request`.
+    pub(crate) async fn start_session(
+        &self,
+        request: Request<BoxStream<'static, Result<pb::SessionRequest, Status>>>,
+    ) -> Result<BoxStream<'static, Result<pb::SessionResponse, Status>>, Status> {
+        let (node, uplink, movable) =
+            (self.queues.node.clone(), self.uplink.clone(), self.movable.clone());
+        stream::start(node, uplink, movable, request, self.stream()?).await
     }
 
     fn stream(&self) -> Result<OwnedSemaphorePermit, Status> {
@@ -220,9 +233,7 @@ impl Locks for LocksService {
         &self,
         request: Request<Streaming<pb::SessionRequest>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let (node, uplink, movable) =
-            (self.queues.node.clone(), self.uplink.clone(), self.movable.clone());
-        stream::start(node, uplink, movable, request, self.stream()?).await.map(Response::new)
+        self.start_session(request.map(StreamExt::boxed)).await.map(Response::new)
     }
 
     async fn acquire(

@@ -40,6 +40,7 @@ use holdfast_messages::pb::peer::introduction_client::IntroductionClient;
 use holdfast_messages::pb::peer::membership_client::MembershipClient;
 use holdfast_messages::pb::peer::queue_client::QueueClient;
 use holdfast_messages::pb::peer::raft_client::RaftClient;
+use holdfast_messages::pb::peer::relay_client::RelayClient;
 use holdfast_messages::pb::peer::reports_client::ReportsClient;
 use holdfast_messages::pb::peer::sessions_client::SessionsClient;
 
@@ -398,6 +399,10 @@ impl Peer {
 
     pub fn sessions(&self) -> SessionsClient<PeerChannel> {
         with_frame_limits!(SessionsClient::new(self.over(&self.sessions)))
+    }
+
+    pub fn relay(&self) -> RelayClient<PeerChannel> {
+        with_frame_limits!(RelayClient::new(self.over(&self.sessions)))
     }
 
     /// For proposals.

@@ -147,6 +147,7 @@ def test_rust(single: Cluster, tmp_path: Path) -> None:
         ("shell", "exit code 0"),
         ("http", '"revision"'),
         ("http", "reporting"),
+        ("http", '"reset":true'),
     ],
 )
 def test_commands(single: Cluster, tmp_path: Path, page: str, shown: str) -> None:

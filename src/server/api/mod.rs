@@ -4,7 +4,7 @@
 //!
 //! | module | |
 //! | --- | --- |
-//! | [`holdfast`] | the services of `holdfast.v1` for operators |
+//! | [`holdfast`] | the services of `holdfast.v1` for operators, and the one that follows changes |
 //! | [`http`] | probes, the services as JSON, and the web UI |
 //! | [`metrics`] | the page `/metrics` |
 
@@ -32,6 +32,8 @@ use holdfast_messages::pb::etcdserverpb::lease_server::LeaseServer;
 use holdfast_messages::pb::etcdserverpb::maintenance_server::MaintenanceServer;
 use holdfast_messages::pb::etcdserverpb::watch_server::WatchServer;
 use holdfast_messages::pb::holdfastpb::accounts_server::AccountsServer;
+use holdfast_messages::pb::holdfastpb::changes_server::ChangesServer;
+use holdfast_messages::pb::holdfastpb::channels_server::ChannelsServer;
 use holdfast_messages::pb::holdfastpb::elections_server::ElectionsServer;
 use holdfast_messages::pb::holdfastpb::inspector_server::InspectorServer;
 use holdfast_messages::pb::holdfastpb::jobs_server::JobsServer;
@@ -59,6 +61,8 @@ use holdfast_grpc::dispatch::{Dispatch, Services};
 use holdfast_grpc::gate::{Gate, GateFuture, GateState};
 use holdfast_grpc::reflection::Reflection;
 use holdfast_grpc::request_memory::RequestLimits;
+use holdfast_lock::service::LocksService;
+use holdfast_lock::session::channels::ChannelsService;
 use holdfast_lock::session::stream::MovableStreams;
 
 /// How much a message may exceed the largest request. A request that is slightly too large is then rejected
@@ -92,6 +96,8 @@ pub struct Api {
     send_times: Arc<SendTimes>,
     queues: QueueServices,
     elections: ElectionServices,
+    locks: LocksService,
+    pub(crate) channels: ChannelsService,
     http_locks: Arc<holdfast_lock::http::Locks>,
     pub(crate) movable: Arc<MovableStreams>,
     options: Options,
@@ -106,6 +112,8 @@ impl Api {
         let timings = Arc::new(Timings::new(node.clock().clone()));
         let queues = QueueServices::new(node.clone(), options.unlock_rule);
         let movable = Arc::new(MovableStreams::new(node.intake.move_requests.clone()));
+        let locks = LocksService::new(queues.clone(), movable.clone());
+        let channels = ChannelsService::new(node.clone(), locks.clone());
         let http_locks = Arc::new(holdfast_lock::http::Locks::new(node.clone()));
         Api {
             node,
@@ -114,6 +122,8 @@ impl Api {
             send_times: Arc::default(),
             elections: ElectionServices::new(queues.clone()),
             queues,
+            locks,
+            channels,
             http_locks,
             movable,
             options,
@@ -267,8 +277,10 @@ client_services! {
     watch: WatchServer<holdfast_etcd_api::watch::WatchService> = watch_service;
     lock: LockServer<QueueServices> = |api| api.queues.clone();
     election: ElectionServer<ElectionServices> = |api| api.elections.clone();
-    locks: LocksServer<holdfast_lock::service::LocksService> =
-        |api| holdfast_lock::service::LocksService::new(api.queues.clone(), api.movable.clone());
+    locks: LocksServer<LocksService> = |api| api.locks.clone();
+    channels: ChannelsServer<ChannelsService> = |api| api.channels.clone();
+    changes: ChangesServer<holdfast::changes::ChangesService> =
+        |api| holdfast::changes::ChangesService { node: api.node.clone(), elections: api.elections.clone() };
     elections: ElectionsServer<ElectionServices> = |api| api.elections.clone();
     journal: JournalServer<holdfast_lock::inspect::journal::JournalService> =
         |api| holdfast_lock::inspect::journal::JournalService { node: api.node.clone(), searching: Default::default() };

@@ -78,7 +78,8 @@ impl<S: Stream + 'static> Server<S> {
             .with_jobs(config.watched_jobs.clone());
         let metrics = metrics.hand_over(&api);
         let mut peers = Transport::for_peers();
-        peers.serve(ports.peers, &peer_routes(&member, config.tls.peers.as_ref()));
+        let routes = peer_routes(&member, api.channels.clone(), config.tls.peers.as_ref());
+        peers.serve(ports.peers, &routes);
         let mut transport =
             Transport::for_clients(config, member.node.memory_guard.client_budget().clone());
         transport.scheduler = Some(member.node.replica.scheduler().clone());

@@ -17,12 +17,14 @@ use holdfast_grpc::connection::Connection;
 use holdfast_grpc::request_head::is_grpc;
 use holdfast_grpc::status;
 use holdfast_lock::etcd::peer_service::QueueService;
+use holdfast_lock::session::channels::ChannelsService;
 use holdfast_lock::session::stream::ForwardedSessions;
 use holdfast_messages::pb::peer::forward_server::ForwardServer;
 use holdfast_messages::pb::peer::introduction_server::IntroductionServer;
 use holdfast_messages::pb::peer::membership_server::MembershipServer;
 use holdfast_messages::pb::peer::queue_server::QueueServer;
 use holdfast_messages::pb::peer::raft_server::RaftServer;
+use holdfast_messages::pb::peer::relay_server::RelayServer;
 use holdfast_messages::pb::peer::reports_server::ReportsServer;
 use holdfast_messages::pb::peer::sessions_server::SessionsServer;
 use holdfast_node::report::ReportService;
@@ -35,7 +37,11 @@ use holdfast_raft::with_frame_limits;
 const PING_PATH: &str = "/holdfast.peer.v1.Membership/Ping";
 
 /// `tls` is that of the peer port.
-pub fn peer_routes(member: &RunningMember, tls: Option<&ServerTls>) -> Routes {
+pub fn peer_routes(
+    member: &RunningMember,
+    channels: ChannelsService,
+    tls: Option<&ServerTls>,
+) -> Routes {
     let identity = member.node.identity();
     let check = PeerCheck {
         cluster: identity.cluster_id,
@@ -50,6 +56,7 @@ pub fn peer_routes(member: &RunningMember, tls: Option<&ServerTls>) -> Routes {
     let forward = with_frame_limits!(ForwardServer::new(ForwardService { node: node() }));
     let queue = with_frame_limits!(QueueServer::new(QueueService { node: node() }));
     let sessions = with_frame_limits!(SessionsServer::new(ForwardedSessions { node: node() }));
+    let relay = with_frame_limits!(RelayServer::new(channels));
     let membership = MembershipServer::new(MembersService { node: node() });
     let reports = ReportsServer::new(ReportService { node: node() });
     let introduction = IntroductionServer::new(IntroductionService { node: node() });
@@ -63,6 +70,7 @@ pub fn peer_routes(member: &RunningMember, tls: Option<&ServerTls>) -> Routes {
         .add_service(guarded(forward, traffic, &check))
         .add_service(guarded(queue, traffic, &check))
         .add_service(guarded(sessions, traffic, &check))
+        .add_service(guarded(relay, traffic, &check))
         .add_service(guarded(reports, traffic, &check))
         .add_service(guarded(membership, traffic, &check))
         // This service takes unsigned calls: a joining member cannot sign yet.

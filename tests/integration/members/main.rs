@@ -6,6 +6,7 @@
 mod auth;
 mod backlogs;
 mod backup;
+mod channels;
 mod compaction;
 mod damaged;
 mod disks;

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Status, Streaming};
+use tonic::{Request, Status};
 
 pub use forward::ForwardedSessions;
 pub(crate) use forward::Uplink;
@@ -91,6 +91,7 @@ enum Incoming {
     Gone,
 }
 
+type Requests = BoxStream<'static, Result<pb::SessionRequest, Status>>;
 type Responses = BoxStream<'static, Result<pb::SessionResponse, Status>>;
 
 /// Starts the task of a client's stream, which keeps `permit`.
@@ -98,7 +99,7 @@ pub(crate) async fn start(
     node: Arc<Node>,
     uplink: Arc<Uplink>,
     movable: Arc<MovableStreams>,
-    request: Request<Streaming<pb::SessionRequest>>,
+    request: Request<Requests>,
     permit: OwnedSemaphorePermit,
 ) -> Result<Responses, Status> {
     let connection = Connection::from_extensions(request.extensions());
@@ -257,15 +258,14 @@ async fn serve_here(node: &Node, leg: &Leg, downstream: &Downstream) -> Result<(
 /// The messages of a client, and then `Gone`. Sends the error of a message that cannot be read to `failed`, which closes when
 /// the client hangs up.
 fn from_connection(
-    requests: Streaming<pb::SessionRequest>,
+    requests: Requests,
     min_ttl_seconds: Option<i64>,
     failed: mpsc::Sender<Status>,
 ) -> BoxStream<'static, Incoming> {
-    // Boxed, because each message moves it.
-    type State = Option<(Box<Streaming<pb::SessionRequest>>, mpsc::Sender<Status>)>;
+    type State = Option<(Requests, mpsc::Sender<Status>)>;
     let next = move |state: State| async move {
         let (mut requests, failed) = state?;
-        Some(match requests.message().await {
+        Some(match requests.next().await.transpose() {
             Ok(Some(mut message)) => {
                 // A whole window of messages can precede `Gone`, and would take locks for a minute that no client holds.
                 if failed.is_closed() {
@@ -291,7 +291,7 @@ fn from_connection(
             }
         })
     };
-    futures::stream::unfold(Some((Box::new(requests), failed)), next).boxed()
+    futures::stream::unfold(Some((requests, failed)), next).boxed()
 }
 
 /// Serves `leg` on the leader.
@@ -343,18 +343,12 @@ fn with_end<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
-    use tonic::codec::{Codec, EncodeBody};
-
     use super::*;
-    use holdfast_messages::codec::LeanCodec;
     use holdfast_messages::pb::holdfastpb::session_request::{Enter, Leave, Request};
 
-    fn received(requests: &[Request]) -> Streaming<pb::SessionRequest> {
-        let mut codec = LeanCodec::<pb::SessionRequest, pb::SessionRequest>::default();
+    fn received(requests: &[Request]) -> Requests {
         let message = |request| Ok(pb::SessionRequest { request: Some(request) });
-        let messages = futures::stream::iter(requests.to_vec()).map(message);
-        let body = EncodeBody::new_client(codec.encoder(), messages, None, None);
-        Streaming::new_request(codec.decoder(), body, None, None)
+        futures::stream::iter(requests.to_vec()).map(message).boxed()
     }
 
     #[tokio::test]

@@ -1,6 +1,8 @@
-//! The services of `holdfast.v1` for operators: [`accounts`], [`usage`], [`monitor`] and [`upgrade`].
+//! The services of `holdfast.v1` for operators: [`accounts`], [`usage`], [`monitor`] and [`upgrade`]. Also [`changes`], which
+//! follows keys, elections and groups.
 
 pub(crate) mod accounts;
+pub(crate) mod changes;
 pub mod monitor;
 pub mod upgrade;
 pub mod usage;

@@ -41,7 +41,7 @@ use holdfast_grpc::dispatch::Services;
 use holdfast_grpc::grant_tracker::GrantTracker;
 use holdfast_grpc::request_head::is_grpc;
 use holdfast_grpc::request_head::is_json;
-use holdfast_grpc::{gate, status};
+use holdfast_grpc::{gate, identity, status};
 use holdfast_node::Node;
 use holdfast_raft::replica::Failure;
 
@@ -92,8 +92,10 @@ impl Gateway {
 
     async fn serve_etcd(&self, mut request: Request<Body>) -> Result<Response, Status> {
         let deadline = request::deadline(request.headers())?;
-        // As in etcd, a certificate authenticates no caller here. Without a password, its client gets an error.
-        let connection = request.extensions_mut().get_mut::<Connection>();
+        // As in etcd, a certificate authenticates no caller here. Without a password, its client gets an error. Only our own
+        // clients name their cluster, and they log in as on our own routes.
+        let is_for_etcd = !identity::is_named(request.headers());
+        let connection = request.extensions_mut().get_mut::<Connection>().filter(|_| is_for_etcd);
         let certificate_user = connection.and_then(|connection| connection.user.take());
         if certificate_user.is_some_and(|user| !user.is_empty())
             && self.node.logins.auth_enabled()

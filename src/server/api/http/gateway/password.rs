@@ -50,6 +50,12 @@ pub async fn exchange(
             "a password needs Content-Type: application/json",
         )));
     }
+    // The leader checks the login of a session, and only this member would accept the voucher.
+    if method.name == "Listen" {
+        return Ok(Some(status::refused_password(
+            "a session needs a token from /v3/auth/authenticate instead of a password",
+        )));
+    }
     let connection = Connection::from_extensions(request.extensions());
     connection.memory.admit(CallKind::default())?;
     if *node.replica.watch_leaderless().borrow() {

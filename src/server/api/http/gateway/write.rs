@@ -52,7 +52,12 @@ pub fn write(message: &Message, mut bytes: &[u8], json: &mut String) -> Result<(
             }
         }
         last = Some(field);
-        write_value(&field.kind, value, json)?;
+        match (&field.kind, value) {
+            (Kind::Int64 | Kind::Uint64 | Kind::Uint32, Raw::Bytes(packed)) if field.is_list => {
+                write_packed(&field.kind, packed, json)?;
+            }
+            (kind, value) => write_value(kind, value, json)?,
+        }
     }
     json.push_str(if last.is_some_and(|last| last.is_list) { "]}" } else { "}" });
     Ok(())
@@ -61,6 +66,18 @@ pub fn write(message: &Message, mut bytes: &[u8], json: &mut String) -> Result<(
 enum Raw<'a> {
     Number(u64),
     Bytes(&'a [u8]),
+}
+
+/// Appends the items of a list of numbers, which is one value in protobuf.
+fn write_packed(kind: &Kind, mut packed: &[u8], json: &mut String) -> Result<(), Malformed> {
+    loop {
+        let number = decode_varint(&mut packed).map_err(|_| Malformed)?;
+        write_value(kind, Raw::Number(number), json)?;
+        if packed.is_empty() {
+            return Ok(());
+        }
+        json.push(',');
+    }
 }
 
 fn write_value(kind: &Kind, value: Raw<'_>, json: &mut String) -> Result<(), Malformed> {
