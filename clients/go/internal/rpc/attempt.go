@@ -47,7 +47,10 @@ func (c *Cluster) watch(ctx context.Context, ch *channel, call *watchedCall) (st
 			}
 			call.checks.Add(1)
 			c.check(ctx, &ch.target)
-			since = time.Now()
+			if since = time.Now(); c.mayHaveProxies() {
+				// With further probes, a round robin would give the next sending to the same member again.
+				return
+			}
 		}
 	}).Stop
 }
@@ -56,7 +59,6 @@ func (c *Cluster) watch(ctx context.Context, ch *channel, call *watchedCall) (st
 func (c *Cluster) attempt(ctx context.Context, ch *channel, call *runningCall) reply {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer c.watch(ctx, ch, &call.watchedCall)()
 	template, isRepeatable := exchange{method: call.Method, metadata: call.Metadata}, call.isRepeatable()
 	if call.ticket.number != 0 {
 		template.metadata = http.Header{"Holdfast-Write": {call.ticket.String()}}
@@ -65,6 +67,7 @@ func (c *Cluster) attempt(ctx context.Context, ch *channel, call *runningCall) r
 	var hasResponse, isCopied atomic.Bool
 	template.accepted = func() { hasResponse.Store(true) }
 	send := func() reply {
+		defer c.watch(ctx, ch, &call.watchedCall)()
 		var message []byte
 		once, began := template, time.Now()
 		once.body, once.receive = framed(call.Request), func(received []byte) bool { message = received; return true }

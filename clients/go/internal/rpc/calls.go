@@ -111,7 +111,7 @@ func (c *Cluster) persist(ctx context.Context, call *runningCall) (reply, error)
 var errReplaced = errors.New("another cluster has replaced that of the stream")
 
 // Stream passes the responses of one stream to receive, with the empty heartbeats, until that returns false. It also
-// returns nil if the stream should be opened again, as when the cluster is no longer that of this generation.
+// returns nil if the stream ends, or the cluster is no longer that of this generation. Call it from Repeat.
 func (c *Cluster) Stream(ctx context.Context, generation int, method string, request []byte, receive func([]byte) bool) error {
 	checkGeneration := func() error {
 		if _, present := c.Home(); present != generation {
@@ -129,10 +129,15 @@ func (c *Cluster) Stream(ctx context.Context, generation int, method string, req
 		endWait()
 		return checkGeneration() == nil && receive(message)
 	}
-	if failure := c.send(ctx, ch, call, true, checkGeneration).failure; failure != nil {
-		return c.giveUp(ctx, ch, failure)
+	failure := c.send(ctx, ch, call, true, checkGeneration).failure
+	if failure == nil {
+		return nil
 	}
-	return nil
+	if failure.Cause == ErrSilent && c.mayHaveProxies() {
+		// The next stream's check judges the connection. The question on a new one would move a round robin on.
+		ch = nil
+	}
+	return cmp.Or[error](c.giveUp(ctx, ch, failure), failure)
 }
 
 // Repeat runs once again and again, until ctx ends or once returns an error that does not pass.
