@@ -221,8 +221,8 @@ func TestCloseDoesNotRevokeALeaseUnderRunningWork(t *testing.T) {
 
 func TestCloseAmidAllKindsOfCallsLeavesNoGoroutine(t *testing.T) {
 	m := startMember(t, func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == wire.WatchMethod { // one holder, with the value "m"
-			w.Write(frame(field(2, field(6, 0x9a, 1, 1, 'm')...)))
+		if r.URL.Path == wire.FollowMethod {
+			w.Write(frame(shardsOf(0, 1, 2)))
 			w.(http.Flusher).Flush()
 		}
 		<-r.Context().Done()
@@ -354,28 +354,4 @@ func TestAWrongConfigIsInvalidAndShowsNoPassword(t *testing.T) {
 			t.Fatal(err, text)
 		}
 	}
-}
-
-func TestAShardMovesOnlyToANewMember(t *testing.T) {
-	var owners string
-	for shard := range 12 {
-		owners += shardOwner([]string{"a", "b", "c"}, shard)
-		if owner := shardOwner([]string{"a", "b", "c", "d"}, shard); owner != "d" && owner != owners[shard:] {
-			t.Errorf("shard %d has moved to %s", shard, owner)
-		}
-	}
-	// Computed with Python's hashlib.
-	if want := "bbaacbbbccba"; owners != want {
-		t.Errorf("the owners are %s, want %s", owners, want)
-	}
-}
-
-// shardOwner joins the ids of all members that claim the shard.
-func shardOwner(members []string, shard int) (owners string) {
-	for _, member := range members {
-		if ownsShard(member, members, shard) {
-			owners += member
-		}
-	}
-	return owners
 }

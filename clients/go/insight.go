@@ -2,6 +2,7 @@ package holdfast
 
 import (
 	"context"
+	"errors"
 
 	"holdfast.invalid/holdfast/internal/rpc"
 	"holdfast.invalid/holdfast/internal/wire"
@@ -61,12 +62,20 @@ func (c *Client) Queue(ctx context.Context, name string) (Queue, error) {
 	return Queue{convert(lock.Holders), convert(lock.Waiters), lock.Holding, lock.Waiting}, err
 }
 
-// Members returns the sorted ids of a group's members, without joining it.
+// Members returns the sorted ids of a group's members and of the workers of its shards, without joining it.
 func (c *Client) Members(ctx context.Context, group string) ([]string, error) {
-	lock, err := c.readLock(ctx, group+"/members")
+	members, err := c.readLock(ctx, group+membersSuffix)
+	if err != nil {
+		return nil, err
+	}
+	workers, err := c.readLock(ctx, group+workersSuffix)
+	// The user of a group without shards needs no right to this lock.
+	if err != nil && !errors.Is(err, ErrDenied) {
+		return nil, err
+	}
 	var holders wire.Holders
-	holders.Add(lock.Holders)
-	return holders.Values, err
+	holders.Add(append(members.Holders, workers.Holders...))
+	return holders.Values, nil
 }
 
 func (c *Client) readLock(ctx context.Context, name string) (wire.Lock, error) {

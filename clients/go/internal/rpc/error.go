@@ -162,6 +162,11 @@ func (e *Error) LacksBegin() bool {
 	return e.Message == "unknown method Begin for service holdfast.v1.Jobs"
 }
 
+// LacksFollow reports whether a member before 0.10.0 has refused to follow a group.
+func (e *Error) LacksFollow() bool {
+	return e.Message == "unknown service holdfast.v1.Changes"
+}
+
 // fromProxy reports whether this refusal cannot be that of a member. A member serves all calls of this package, or names
 // a reason. A Once would silently wait for hours if it took a member without Begin for a proxy.
 func (e *Error) fromProxy() bool {

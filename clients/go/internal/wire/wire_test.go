@@ -131,6 +131,7 @@ func FuzzNoBytesMakeADecoderPanic(f *testing.F) {
 		DecodeRange(data)
 		DecodeEvents(data)
 		DecodeObserve(data)
+		new(Assignment).Add(data, 4)
 		DecodeGet(data)
 	})
 }
