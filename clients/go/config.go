@@ -29,7 +29,7 @@ const (
 // A Config describes a cluster and a client's session. Every field is optional.
 type Config struct {
 	// Endpoints are HOST:PORT, http://HOST:PORT or https://HOST:PORT. List every member. The default is
-	// 127.0.0.1:2379. Without a scheme, https is used if one of the four TLS fields is set.
+	// 127.0.0.1:2379, and the default port 2379. Without a scheme, https is used if one of the four TLS fields is set.
 	Endpoints []string
 	// ListedOrder tries the endpoints and their addresses in their order. By default the order is random, so that
 	// clients spread over the members.
@@ -57,8 +57,8 @@ type Config struct {
 	// Grace is how long before the lease can expire the work is cancelled. It is at most half of the TTL, and by
 	// default a fifth of the one that the cluster has granted.
 	Grace time.Duration
-	// Watchdog, if set, is how long work under a lock may run without calling [Held.Progress]. While any work is
-	// overdue, the lease is not renewed, so that a stuck process loses all its locks.
+	// Watchdog, if set, is how long work under a lock may run without calling [Held.Progress]. Overdue work loses
+	// that lock. If it then neither returns nor reports progress for a TTL, or for this time if that is longer, the lock is freed.
 	Watchdog time.Duration
 
 	// DialTimeout limits each attempt to open a TCP connection to a member. The default is 2 s.

@@ -31,7 +31,10 @@
 //
 // # No re-entry
 //
-// Work that asks for a lock that it holds waits for itself. So can a second read lock, if a writer is queued between
-// the two. Pass the [Held] on instead. Requests of [Client.All] cannot deadlock each other, but one can deadlock with
-// nested locks of the same names. A wait logs the warning "waiting" after 30 s, with the holder and the outer locks.
+// Work that asks for a lock that it holds would wait for itself, so pass the [Held] on instead. With the context of the
+// work, or one that only adds values to it, such a request fails with [ErrInvalid] unless it has a [Lock.Wait]. With any other
+// context it waits. So can a second read lock, if a writer is queued between the two.
+//
+// Requests of [Client.All] cannot deadlock each other, but one can deadlock with nested locks of the same names. A wait
+// logs the warning "waiting" after 30 s, with the holder and the outer locks.
 package holdfast

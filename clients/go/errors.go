@@ -33,7 +33,7 @@ var (
 	ErrUnauthenticated = errors.New("holdfast: not authenticated")
 	// ErrDenied means that the user lacks a permission. A lock needs read and write on the prefix NAME/.
 	ErrDenied = errors.New("holdfast: not permitted")
-	// ErrInvalid means that an argument or the Config is wrong.
+	// ErrInvalid means that an argument or the Config is wrong, or that work has requested its own lock.
 	ErrInvalid = errors.New("holdfast: invalid argument")
 	// ErrUnsupported means that the endpoint is etcd, a proxy that drops metadata, or a cluster that is too old.
 	ErrUnsupported = errors.New("holdfast: the endpoint does not support this client")
@@ -79,8 +79,8 @@ type LostError struct {
 	Reason string
 	// User has released the lock or taken it by force, if the cluster uses authentication.
 	User string
-	// Unconfirmed means that the client has given the lock up by its own clock, [Config.Grace] before the lease
-	// can expire. Otherwise another client may hold it already.
+	// Unconfirmed means that the client has given the lock up by its own clock: for the watchdog, or [Config.Grace]
+	// before the lease can expire. Otherwise another client may hold it already.
 	Unconfirmed bool
 }
 

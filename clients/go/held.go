@@ -32,7 +32,9 @@ type Held struct {
 	// key is that of the first queue entry.
 	key string
 	// outer is the hold from whose context the caller's derives, or nil.
-	outer  *Held
+	outer *Held
+	// bound is outer if the release of that provably ends this context too.
+	bound  *Held
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 	// settled is closed when the wait has ended.
@@ -84,7 +86,7 @@ type Ask struct {
 
 func newHeld(parent context.Context, lock Lock) *Held {
 	h := &Held{lock: lock, settled: make(chan struct{}), asks: make(chan Ask, 1)}
-	h.outer, h.isStarting = heldBy(parent), lock.role == onceLock
+	h.outer, h.bound, h.isStarting = heldBy(parent), boundTo(parent), lock.role == onceLock
 	h.ctx, h.cancel = context.WithCancelCause(parent)
 	return h
 }
@@ -286,7 +288,7 @@ func (h *Held) endWork() error {
 	s := h.lock.client.session
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.step(protocol.Tick{})
+	s.step(protocol.Watch{Handle: h.handle, IsOn: false})
 	h.hasReturned = true
 	return h.state()
 }

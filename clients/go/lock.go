@@ -46,7 +46,9 @@ type Lock struct {
 	role   role
 	// yields is set for candidates, which step back when they are asked to.
 	yields bool
-	// unwatched is set for holds without work of the application.
+	// hasDefaultWait means that the application has not limited the wait of a Once.
+	hasDefaultWait bool
+	// unwatched is set for holds that begin without work of the application.
 	unwatched bool
 	err       error
 }
@@ -133,7 +135,7 @@ func (l Lock) Acquire(ctx context.Context) (*Held, error) {
 
 // acquire waits while ctx lasts, and derives the context of the hold from parent.
 func (l Lock) acquire(ctx, parent context.Context) (*Held, error) {
-	if err := cmp.Or(l.check(), ctx.Err()); err != nil {
+	if err := cmp.Or(l.check(), ctx.Err(), l.checkReentry(ctx)); err != nil {
 		return nil, err
 	}
 	s, held := l.client.session, newHeld(parent, l)

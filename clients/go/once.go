@@ -39,11 +39,11 @@ var errPanicked = errors.New("the work has panicked or ended its goroutine")
 // A Once describes work that must succeed one time. Like a [Lock], it can be copied and shared, and wrong arguments
 // are reported by [Once.Do].
 type Once struct {
-	lock                 Lock
-	terms                wire.Attempt
-	retryPause           time.Duration
-	hasWait, isUnlimited bool
-	err                  error
+	lock        Lock
+	terms       wire.Attempt
+	retryPause  time.Duration
+	isUnlimited bool
+	err         error
 }
 
 // An Attempt is the hold under which the work of a [Once] runs.
@@ -73,7 +73,7 @@ type Done struct {
 // the lock of that name. The record of an id is the key NAME.once/ID, which all libraries and holdfast lock share.
 func (c *Client) Once(name, id string) Once {
 	lock := c.describe(wire.Want{Name: name, Weight: 1, Limit: 1, Value: onceValue})
-	lock.role = onceLock
+	lock.role, lock.unwatched, lock.hasDefaultWait = onceLock, true, true
 	// The member checks the name and the id.
 	return Once{lock: lock, terms: wire.Attempt{Name: name, ID: id, Attempts: defaultAttempts}}
 }
@@ -107,7 +107,7 @@ func (o Once) RetryPause(pause time.Duration) Once {
 // The default is a little more than an hour for each attempt.
 func (o Once) Wait(limit time.Duration) Once {
 	o.lock = o.lock.Wait(limit)
-	o.hasWait = true
+	o.lock.hasDefaultWait = false
 	return o
 }
 
@@ -137,11 +137,11 @@ func (o Once) Do(ctx context.Context, work func(ctx context.Context, a *Attempt)
 	if err := cmp.Or(o.err, o.lock.check()); err != nil {
 		return Done{}, err
 	}
-	if !o.hasWait {
+	if o.lock.hasDefaultWait {
 		o.lock.wait = o.defaultWait(o.lock.client.session.ttl())
 	}
 	call := onceCall{Once: o, deadline: deadlineIn(o.lock.wait)}
-	if o.hasWait || o.retryPause > 0 {
+	if !o.lock.hasDefaultWait || o.retryPause > 0 {
 		call.patientUntil = call.deadline
 	}
 	var failure error

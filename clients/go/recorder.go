@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"holdfast.invalid/holdfast/internal/protocol"
 	"holdfast.invalid/holdfast/internal/rpc"
 	"holdfast.invalid/holdfast/internal/wire"
 )
@@ -20,7 +21,7 @@ const (
 	maxRefusalPause = 2 * time.Second
 	// An outage delays a cancellation or a close by at most maxTakeBack. The unused start then stays.
 	maxTakeBack = 5 * time.Second
-	// checkInterval is how often a caller without work reads the clock and satisfies the watchdog.
+	// checkInterval is how often a caller without work reads the clock, which may have jumped.
 	checkInterval = 100 * time.Millisecond
 	// maxDetailBytes is more than a record keeps, and far less than a request may have.
 	maxDetailBytes = 1 << 10
@@ -50,7 +51,6 @@ func (r *recorder) start(ctx context.Context, patientUntil time.Duration) error 
 	}
 	// After an outage, the start may be confirmed before a renewal is. The work would then be stopped at once.
 	for err == nil && r.held.Valid() && !r.held.lock.client.session.isFresh() {
-		r.held.Progress()
 		err = rpc.Pause(ctx, overloadPause)
 	}
 	ended := cmp.Or(ctx.Err(), r.held.beginWork())
@@ -112,7 +112,8 @@ func (r *recorder) attempt(ctx context.Context, wait time.Duration, mayPause boo
 			err = fmt.Errorf("%w: its record %q is not confirmed: %v", ErrUnrecorded, recordKey(r.request), failure)
 		}
 	}()
-	r.held.Progress()
+	// The watchdog is meant only for the work.
+	r.held.lock.client.session.lockAndStep(protocol.Watch{Handle: r.held.handle, IsOn: true})
 	return work()
 }
 
@@ -190,11 +191,10 @@ func (h *Held) reportUnrecorded(cause error) {
 	}
 }
 
-// idle satisfies the watchdog until ctx ends, the deadline has come, or the client has been stopping for afterClose.
+// idle waits until ctx ends, the deadline has come, or the client has been stopping for afterClose.
 // It may run beside the other methods.
 func (r *recorder) idle(ctx context.Context, deadline, afterClose time.Duration) {
 	for libraryTime() < deadline && rpc.Pause(ctx, checkInterval) == nil {
-		r.held.Progress()
 		if r.held.lock.client.stopping.Err() != nil {
 			deadline = min(deadline, deadlineIn(afterClose))
 		}
@@ -207,8 +207,6 @@ func (r *recorder) repeat(ctx context.Context, method string, patientUntil time.
 	refused := refusals{events: r.events, key: recordKey(r.request), until: patientUntil}
 	hasResult := r.request.Outcome == wire.Succeeded || r.request.Outcome == wire.Failed
 	for ctx.Err() == nil {
-		// The watchdog is meant for the work.
-		r.held.Progress()
 		response, err := r.call(ctx, rpc.Call{Method: method, Request: r.request.Encode(), IsIdempotent: true})
 		var failure *rpc.Error
 		isTolerated := errors.Is(err, ErrUnavailable) ||

@@ -42,6 +42,20 @@ func TestAHostIsNotTakenForAToken(t *testing.T) {
 	}
 }
 
+func TestAnEndpointWithoutAPortHasThatOfAMember(t *testing.T) {
+	for given, want := range map[string]string{
+		"a.invalid":         "http://a.invalid:2379",
+		"https://[::1]":     "https://[::1]:2379",
+		"https://[::1]:443": "https://[::1]:443",
+	} {
+		// This connects to nothing.
+		cluster, err := rpc.New(rpc.Options{Endpoints: []string{given}})
+		if is(t, err, nil); cluster.Endpoint(0) != want {
+			t.Errorf("%s has become %s", given, cluster.Endpoint(0))
+		}
+	}
+}
+
 func TestARuntimeWithoutHTTP2IsNamedAtOnce(t *testing.T) {
 	member := startMember(t, nil)
 	t.Setenv("GODEBUG", "http2client=1,http2client=0,http2debug=0")

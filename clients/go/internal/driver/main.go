@@ -6,12 +6,15 @@ package main
 import (
 	"cmp"
 	"context"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"log"
 	"log/slog"
+	"maps"
 	"os"
 	"strconv"
 	"strings"
@@ -31,6 +34,7 @@ type command struct {
 	Do, ID, Hold                    string
 	Name, Member, Owner, Key, Value string
 	Then                            string
+	ThenPut                         string `json:"then_put"`
 	ThenOnce                        string `json:"then_once"`
 	TTL, Grace, Watchdog, Seconds   float64
 	Wait, Drain                     *float64
@@ -38,7 +42,7 @@ type command struct {
 	Expected                        string
 	Expect, Changes                 map[string]*string
 	Linger, Quiet, Abort, Blocks    bool
-	Force                           bool
+	Force, Hex                      bool
 	Count                           int
 	Wants                           []struct {
 		Name, Kind string
@@ -52,12 +56,42 @@ type event map[string]any
 // A call is a command that was started.
 type call struct {
 	command
-	cancel  context.CancelFunc
+	cancel context.CancelFunc
+	// release ends one work. In shards it is closed and replaced, so that it ends all that runs.
 	release chan struct{}
 	// held is the latest guard.
 	held *holdfast.Held
 	// attempt is set in the work of once.
 	attempt *holdfast.Attempt
+}
+
+// endWork needs the driver's mutex.
+func (c *call) endWork() {
+	if c.Do == "shards" {
+		close(c.release)
+		c.release = make(chan struct{})
+		return
+	}
+	select {
+	case c.release <- struct{}{}:
+	default:
+	}
+}
+
+// shown returns a value as the events of the call have it.
+func (c *call) shown(value string) string {
+	if c.Hex {
+		return hex.EncodeToString([]byte(value))
+	}
+	return value
+}
+
+func (c *call) allShown(values iter.Seq2[string, string]) map[string]string {
+	shown := map[string]string{}
+	for key, value := range values {
+		shown[key] = c.shown(value)
+	}
+	return shown
 }
 
 type driver struct {
@@ -86,11 +120,15 @@ func (d *driver) start(next command) {
 	case "cancel":
 		d.calls[next.ID].cancel()
 	case "release":
-		select {
-		case d.calls[next.ID].release <- struct{}{}:
-		default:
-		}
+		d.calls[next.ID].endWork()
 	default:
+		if next.Hex {
+			value, err := hex.DecodeString(next.Value)
+			if err != nil {
+				log.Fatal(err)
+			}
+			next.Value = string(value)
+		}
 		ctx, cancel := context.WithCancel(context.Background())
 		c := &call{command: next, cancel: cancel, release: make(chan struct{}, 1)}
 		d.calls[c.ID] = c
@@ -148,7 +186,7 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 			}
 			state := event{"value": nil, "token": nil}
 			if leader.Term != 0 {
-				state = event{"value": leader.Value, "token": leader.Term}
+				state = event{"value": c.shown(leader.Value), "token": leader.Term}
 			}
 			d.print(c, "leader", state)
 		}
@@ -167,15 +205,16 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 			if err != nil {
 				return err
 			}
-			d.print(c, "update", describe(update, c.Quiet))
+			d.print(c, "update", c.describe(update))
 			time.Sleep(seconds(c.Seconds))
 			c.Seconds = 0
 		}
 	case "get":
-		var found bool
-		if done["value"], found, err = keys.Get(ctx, c.Key); !found {
-			done["value"] = nil
+		value, found, err := keys.Get(ctx, c.Key)
+		if done["value"] = nil; found {
+			done["value"] = c.shown(value)
 		}
+		return err
 	case "put":
 		err = keys.Put(ctx, c.Key, c.Value)
 	case "delete":
@@ -190,7 +229,7 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 	case "list":
 		values, err := hf.List(ctx, c.Key)
 		if done["count"] = len(values); !c.Quiet {
-			done["values"] = values
+			done["values"] = c.allShown(maps.All(values))
 		}
 		return err
 	case "publish":
@@ -285,16 +324,16 @@ func owners(contenders []holdfast.Contender) []string {
 	return names
 }
 
-func describe(update holdfast.Update, quiet bool) event {
+func (c *call) describe(update holdfast.Update) event {
 	fields := event{"count": len(update.Values), "revision": update.Revision, "stale": update.Stale}
-	if !quiet {
+	if !c.Quiet {
 		changes := event{}
 		for _, change := range update.Changes {
-			if changes[change.Key] = change.Value; change.Deleted {
+			if changes[change.Key] = c.shown(change.Value); change.Deleted {
 				changes[change.Key] = nil
 			}
 		}
-		fields["values"], fields["changes"] = update.Values, changes
+		fields["values"], fields["changes"] = c.allShown(maps.All(update.Values)), changes
 	}
 	return fields
 }
@@ -323,7 +362,7 @@ func lock(hf *holdfast.Client, c command) holdfast.Lock {
 func (d *driver) work(ctx context.Context, c *call, shard any, h *holdfast.Held) (err error) {
 	d.mu.Lock()
 	c.held = h
-	hf := d.client
+	hf, release := d.client, c.release
 	d.mu.Unlock()
 	if c.Abort {
 		h.OnLost(func(error) { d.print(c, "aborted", event{}); select {} })
@@ -347,7 +386,10 @@ func (d *driver) work(ctx context.Context, c *call, shard any, h *holdfast.Held)
 			if cancelled, err = nil, ctx.Err(); !c.Linger {
 				return err
 			}
-		case <-c.release:
+		case <-release:
+			if c.ThenPut != "" && err == nil {
+				return h.Put(ctx, c.ThenPut, "v")
+			}
 			if c.Then != "" && err == nil {
 				return hf.Lock(c.Then).Do(ctx, func(context.Context, *holdfast.Held) error { return nil })
 			}

@@ -4,7 +4,6 @@ package main
 
 import (
 	"context"
-	"maps"
 	"time"
 
 	"holdfast.invalid/holdfast"
@@ -36,7 +35,7 @@ func (d *driver) view(ctx context.Context, hf *holdfast.Client, c *call) error {
 		time.Sleep(seconds(c.Seconds))
 		fields := event{"count": snapshot.Len(), "revision": snapshot.Revision(), "stale": snapshot.Stale()}
 		if !c.Quiet {
-			fields["values"] = maps.Collect(snapshot.All())
+			fields["values"] = c.allShown(snapshot.All())
 		}
 		d.print(c, "update", fields)
 	}

@@ -32,6 +32,11 @@ type (
 	Downgrade struct{ Handle Handle }
 	// Progress reports that the work of a hold is not stuck.
 	Progress struct{ Handle Handle }
+	// Watch changes Watched for a hold, and counts as Progress.
+	Watch struct {
+		Handle Handle
+		IsOn   bool
+	}
 	// Stale reports that the cluster has refused the fence of a hold.
 	Stale struct{ Handle Handle }
 	// NewPassword asks for one attempt to replace the token of an attached stream.
@@ -145,6 +150,7 @@ func (Acquire) event()     {}
 func (Release) event()     {}
 func (Downgrade) event()   {}
 func (Progress) event()    {}
+func (Watch) event()       {}
 func (Stale) event()       {}
 func (Received) event()    {}
 func (Broken) event()      {}

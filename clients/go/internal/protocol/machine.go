@@ -4,7 +4,7 @@
 // Invariants:
 //   - Work is granted and stays uncancelled only while now < until - grace, where until is the sending time of the
 //     last answered renewal plus 95 % of the TTL.
-//   - A loss is final, and Leave follows only Release.
+//   - A loss is final, and Leave follows only Release, or the watchdog.
 //   - An id is sent in one Enter only, and each race of Attaches has a higher epoch than the one before.
 //   - Messages count from only one stream of a race.
 //   - After Attached, every place of the session belongs to an acquisition, or a Leave for it was sent.
@@ -88,6 +88,8 @@ type Machine struct {
 	// leaving has the ids of the released requests that may still have places, and isLeaving their handles.
 	leaving   map[uint64]Handle
 	isLeaving map[Handle]bool
+	// No work is overdue with its Progress before watchAt.
+	watchAt time.Duration
 	// started counts the requests whose work has started.
 	started int
 	// expecting means that a request has no answer, and that no message has come since expectingSince.
@@ -121,6 +123,7 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 	m.now, m.actions, m.touched = now, nil, nil
 	// Before the event, so that a late renewal cannot revive a hold.
 	m.expire()
+	m.watch()
 	switch event := event.(type) {
 	case Acquire:
 		m.acquire(event)
@@ -130,7 +133,12 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 		m.downgrade(event.Handle)
 	case Progress:
 		if r := m.requests[event.Handle]; r != nil {
-			r.progressAt = now
+			m.noteProgress(r)
+		}
+	case Watch:
+		if r := m.requests[event.Handle]; r != nil {
+			r.Watched = event.IsOn
+			m.noteProgress(r)
 		}
 	case Stale:
 		if r := m.requests[event.Handle]; r != nil {
@@ -178,7 +186,7 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 func (m *Machine) NextTick() time.Duration {
 	deadlines := []time.Duration{m.pingAt(), m.cancelAt(), m.until, m.moveUntil, m.preference.returnUntil}
 	_, checkAt, _ := m.nextCheck()
-	deadlines = append(deadlines, m.lateAt(), checkAt)
+	deadlines = append(deadlines, m.lateAt(), checkAt, m.watchAt)
 	if m.search.need != needNothing {
 		deadlines = append(deadlines, m.search.nextAt)
 	}

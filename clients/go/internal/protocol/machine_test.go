@@ -161,20 +161,30 @@ func TestARefusedLeaveIsRepeatedOnANewStream(t *testing.T) {
 	s.at(0, attached, Ready{}, send(wire.Leave{ID: 1}))
 }
 
-func TestStuckWorkLetsItsLeaseExpireAndWaitersContinue(t *testing.T) {
-	s := holder(t, 3*second)
+func TestTheWatchdogEndsOnlyItsOwnHoldAndLeavesItATTLLater(t *testing.T) {
+	s := holder(t, 2*second)
+	other := wire.Granted{ID: 2, Token: 6}
 	s.at(0, Acquire{Handle: 2, Wants: wants}, enter(2))
-	s.at(4*second, Tick{})
-	s.at(10*second, Tick{}, lost1(wire.CauseUnconfirmed))
-	s.at(12*second, Tick{}, Drop{}, open)
-	s.at(12*second, wire.Attached{Lease: 8, TTLSeconds: 12}, Ready{}, enter(3))
-	s.at(16*second, Release{1}, ping(1))
+	s.at(0, other, Grant{2, other})
+	s.at(500*milli, Progress{1})
+	s.at(2*second, Tick{})
+	s.due(2500*milli, lost1(wire.CauseUnconfirmed))
+	for id := range uint64(4) {
+		now := time.Duration(id+1) * 3 * second
+		s.at(now, Tick{}, ping(id+1))
+		s.at(now, wire.Renewed{PingID: id + 1})
+	}
+	s.due(14500*milli, send(wire.Leave{ID: 1}))
+	if s.at(14500*milli, Release{1}); !s.Placed(1) || s.requests[2].state != holding {
+		t.Fatal("the release must be awaited, and the other hold must continue")
+	}
 }
 
-func TestLateProgressResumesTheRenewals(t *testing.T) {
-	s := holder(t, 3*second)
-	s.at(5*second, Tick{})
-	s.at(5*second, Progress{1}, ping(1))
+func TestTheWatchdogCountsOnlyWhileItIsOn(t *testing.T) {
+	s := holder(t, second)
+	s.at(0, Watch{1, false})
+	s.at(1500*milli, Watch{1, true})
+	s.due(2500*milli, lost1(wire.CauseUnconfirmed))
 }
 
 func TestARejectedAttachFailsWaitersAndIsRepeatedForAHolder(t *testing.T) {

@@ -99,20 +99,13 @@ func (m *Machine) markLate() {
 	}
 }
 
-// ReasonStuck is that of the losses that the watchdog has caused.
-const ReasonStuck = "the watchdog has stopped the renewals, because work under a lock reported no progress"
-
 func (m *Machine) expire() {
 	if m.expired || m.now < m.cancelAt() {
 		return
 	}
 	m.expired = true
-	reason := "the cluster has not confirmed the lease in time"
-	if m.stuck() {
-		reason = ReasonStuck
-	}
 	for _, r := range m.inOrder() {
-		m.lose(r, wire.Lost{Cause: wire.CauseUnconfirmed, Reason: reason})
+		m.lose(r, wire.Lost{Cause: wire.CauseUnconfirmed, Reason: "the cluster has not confirmed the lease in time"})
 	}
 }
 
@@ -121,39 +114,11 @@ func (m *Machine) keepAlive() {
 	if m.now >= m.lateAt() {
 		m.markLate()
 	}
-	pingDue := m.link == up && !m.unanswered && m.now >= m.pingAt()
-	if !pingDue && m.need() == needNothing {
-		return
-	}
-	if m.stuck() {
-		// Stuck work never releases, so its lease must expire. Waiters continue in a new session.
-		if m.now >= m.until {
-			m.breakStream(false)
-			m.endSession()
-		}
-		return
-	}
-	if pingDue {
+	if m.link == up && !m.unanswered && m.now >= m.pingAt() {
 		m.renewalAt, m.sentAt, m.unanswered = m.now, m.now, true
 		m.lastPing++
 		m.send(wire.Ping{ID: m.lastPing})
 	}
-}
-
-// stuck reports whether work with a place in this session is overdue with its Progress.
-func (m *Machine) stuck() bool {
-	if defect.On(defect.IgnoreWatchdog) {
-		return false
-	}
-	if m.settings.Watchdog == 0 {
-		return false
-	}
-	for _, r := range m.byID {
-		if r.Watched && r.state != waiting && m.now-r.progressAt >= m.settings.Watchdog {
-			return true
-		}
-	}
-	return false
 }
 
 // renewed handles the answer to the latest renewal, and delivers the grants that have waited for it.

@@ -111,14 +111,19 @@ func (m *Machine) release(handle Handle) {
 	if r.state != waiting {
 		m.started--
 	}
+	m.leaveAndAwait(r)
+	delete(m.requests, handle)
+}
+
+// leaveAndAwait is leave, but the request stays Placed until the cluster has answered.
+func (m *Machine) leaveAndAwait(r *request) {
 	if r.id != 0 {
-		m.leaving[r.id] = handle
-		m.isLeaving[handle] = true
+		m.leaving[r.id] = r.Handle
+		m.isLeaving[r.Handle] = true
 	} else {
 		m.window.withdraw(r)
 	}
 	m.leave(r)
-	delete(m.requests, handle)
 }
 
 func (m *Machine) fail(r *request, why any) {
@@ -130,7 +135,8 @@ func (m *Machine) fail(r *request, why any) {
 // deliver starts the work of a granted waiter, if the lease is certain.
 func (m *Machine) deliver(r *request) {
 	if r.state == waiting && r.granted != nil && m.link == up && !m.expired {
-		r.state, r.progressAt = holding, m.now
+		r.state = holding
+		m.noteProgress(r)
 		m.started++
 		m.touch(r.Handle)
 		m.emit(Grant{r.Handle, *r.granted})
@@ -143,6 +149,7 @@ func (m *Machine) lose(r *request, why wire.Lost) {
 		return
 	}
 	r.state, r.relaxing = lost, nil
+	m.noteProgress(r)
 	m.emit(Lose{r.Handle, why})
 	if defect.On(defect.LeaveBeforeReturn) {
 		m.leave(r)

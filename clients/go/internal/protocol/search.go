@@ -121,9 +121,6 @@ func (m *Machine) steer() {
 // followNeed drops the attempts that do not serve the present need.
 func (m *Machine) followNeed() {
 	s, need := &m.search, m.need()
-	if need != needNothing && m.stuck() {
-		need = needNothing
-	}
 	if need == s.need {
 		return
 	}

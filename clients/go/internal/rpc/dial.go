@@ -61,7 +61,7 @@ func (c *Cluster) resolve(member *url.URL) error {
 	}
 	port, err := strconv.ParseUint(member.Port(), 10, 16)
 	if err != nil {
-		port = map[string]uint64{"http": 80, "https": 443}[member.Scheme]
+		return err
 	}
 	var found []netip.AddrPort
 	for _, host := range hosts {

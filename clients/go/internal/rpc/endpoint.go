@@ -8,6 +8,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"net"
 	"net/url"
 	"os"
 	"slices"
@@ -16,6 +17,8 @@ import (
 
 	"holdfast.invalid/holdfast/internal/secret"
 )
+
+const defaultPort = "2379"
 
 // minRSABits is the limit of members, commands and the other libraries. Go itself accepts shorter keys.
 const minRSABits = 2048
@@ -129,5 +132,5 @@ func parseEndpoint(endpoint string, position int, settings TLS) (*url.URL, error
 	if parsed.Hostname() == "" || parsed.Port() != "" && err != nil || parsed.Path != "" || parsed.RawQuery != "" {
 		return nil, malformed
 	}
-	return &url.URL{Scheme: parsed.Scheme, Host: parsed.Host}, nil
+	return &url.URL{Scheme: parsed.Scheme, Host: net.JoinHostPort(parsed.Hostname(), cmp.Or(parsed.Port(), defaultPort))}, nil
 }

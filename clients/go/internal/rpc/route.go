@@ -146,6 +146,8 @@ func (c *Cluster) identify(ctx context.Context, conn *conn) *Error {
 	if failure == nil || failure.Code == InvalidArgument {
 		const text = "it names no cluster: it is not Holdfast, or a proxy removes metadata"
 		failure = &Error{Endpoint: conn.url.String(), Code: Unimplemented, Message: text}
+	} else if failure.Code == Unimplemented {
+		failure.Message = "it is etcd or another server, and not Holdfast: " + failure.Message
 	}
 	if failure.Cluster == "" {
 		c.avoid(conn.address)
