@@ -27,7 +27,7 @@ from ._route import Route
 from ._search import MOST_PROXIED_ATTEMPTS
 from ._settings import Endpoint
 from ._silence import CONGESTED_BYTES, PATIENCE_SECONDS
-from ._waiting import Changes, native
+from ._waiting import Changes
 
 _PROBE = pb.RangeRequest(b"\0", count_only=True)
 #: After an election all members respond together, so the own one has this much longer.
@@ -64,13 +64,18 @@ class Checks:
 
     def __init__(self, route: Route, ttl: Callable[[], int]) -> None:
         self._route, self._ttl = route, ttl
-        self._turn, self._turns = native("_thread", "allocate_lock")(), Changes()
 
     async def run(
-        self, loop: Loop, address: Address | None, probe_own: Callable[[], Routine[object]]
+        self,
+        loop: Loop,
+        address: Address | None,
+        probe_own: Callable[[], Routine[object]],
+        has_responded: Callable[[], bool] = bool,
     ) -> Stall | None:
-        """Checks the member at `address`, from either loop. Returns None unless it has stalled."""
-        await loop.until(self._turns, partial(self._turn.acquire, blocking=False))
+        """Checks the member at `address`, from either loop. Returns None unless it has stalled.
+
+        `has_responded` returns whether the connection has received more than the probe's responses.
+        """
         race = _Race(address)
 
         def note_failure() -> None:
@@ -82,10 +87,10 @@ class Checks:
         try:
             is_decided = partial(loop.until, race.changes)
             await is_decided(lambda: own.is_done() or race.has_own_failed, PATIENCE_SECONDS)
-            if not own.is_done():
+            if not own.is_done() and not has_responded():
                 self._route.loop.post(lambda: Task(self._route.loop, self._probe_others(race)))
                 await is_decided(lambda: own.is_done() or race.winner, timing.LONGEST_WAIT_SECONDS)
-            if not race.winner or await is_decided(own.is_done, _TIE_SECONDS):
+            if not race.winner or await is_decided(own.is_done, _TIE_SECONDS) or has_responded():
                 return None
             if address and address != race.winner.address:
                 self._route.loop.post(partial(self._route.dialer.note_stall, address))
@@ -94,8 +99,6 @@ class Checks:
             own.cancel()
             race.is_over = True
             race.changes.notify()
-            self._turn.release()
-            self._turns.notify()
 
     async def probe_own(self, loop: Loop, own: Connection, unanswered_bytes: int) -> None:
         """Probes the member of a connection of `loop`, which has so many bytes of requests."""
@@ -180,5 +183,7 @@ class Checks:
 
 async def _probe(connection: Connection) -> None:
     """Raises unless its member has a quorum, which it confirms before it checks any right."""
-    with suppress(errors.TokenRefused, errors.PermissionDenied):
-        await connection.call(pb.RANGE, _PROBE, pb.Empty, NEEDS_LEADER)
+    passing = suppress(errors.TokenRefused, errors.PermissionDenied)
+    with passing, connection.open(pb.RANGE, (NEEDS_LEADER,)) as stream:
+        stream.is_probe = True
+        await stream.exchange(_PROBE, pb.Empty)

@@ -59,7 +59,7 @@ class Connection:
         self.cluster, self.is_verified = QUESTION, False
         #: Whether it takes no more calls. It closes after the last.
         self.is_retired = False
-        #: When it has last received any byte, and any part of a response.
+        #: When it has last received any byte, and any part of a response but a probe's.
         self.heard_at, self.answered_at = loop.time(), -inf
         self.streams: dict[int, Stream] = {}
         #: The streams with unsent bytes.
@@ -231,6 +231,7 @@ class Stream:
         self.metadata: dict[str, str] = {}
         #: False if ending it early would leave a write in doubt for good.
         self.is_repeatable = True
+        self.is_probe = False
         self.changes = Changes()
         self._unsent, self._received = bytearray(), bytearray()
         self._messages: deque[Buffer] = deque()
@@ -361,6 +362,7 @@ class Stream:
         self.note_news()
 
     def note_news(self) -> None:
-        self._has_news, self._connection.answered_at = True, self._connection.heard_at
-        self.unanswered_bytes = 0
+        self._has_news, self.unanswered_bytes = True, 0
+        if not self.is_probe:
+            self._connection.answered_at = self._connection.heard_at
         self.changes.notify()

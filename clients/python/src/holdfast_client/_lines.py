@@ -137,10 +137,13 @@ class Lines:
             assert own
             await self._calls.checks.probe_own(self._loop, own, own.unanswered_bytes())
 
-        stall = None
+        def has_responded() -> bool:
+            return line.connection is not None and line.connection.answered_at > began
+
+        stall, began = None, self._loop.time()
         # The census of the start asks all addresses already.
         if self._route.home:
-            stall = await self._calls.checks.run(self._loop, line.address, probe_own)
+            stall = await self._calls.checks.run(self._loop, line.address, probe_own, has_responded)
         if stall:
             self._winner = stall.winner
             if not self._route.may_be_proxied():

@@ -69,9 +69,13 @@ class Link:
     def _is_idle(self) -> bool:
         return not self._waiting and self.connection.answered_at >= self._called_at
 
-    async def _probe(self) -> None:
-        own = self.connection
-        await self._checks.probe_own(self._loop, own, own.unanswered_bytes())
+    async def _check(self) -> Stall | None:
+        own, loop, began = self.connection, self._loop, self._loop.time()
+
+        async def probe() -> None:
+            await self._checks.probe_own(loop, own, own.unanswered_bytes())
+
+        return await self._checks.run(loop, own.address, probe, lambda: own.answered_at > began)
 
     async def _check_when_silent(self) -> None:
         connection, loop, silence = self.connection, self._loop, self._silence
@@ -80,12 +84,14 @@ class Link:
             if (left := silence.check_at() - loop.time()) > 0:
                 # A new call has less patience than the old ones.
                 await loop.sleep(min(left, PATIENCE_SECONDS))
-            elif stall := await self._checks.run(loop, connection.address, self._probe):
+            elif stall := await self._check():
                 self._on_stall(self, stall)
                 self.abandon()
                 return
-            else:
+            elif self._waiting:
                 silence.note_checked(loop.time())
+            else:
+                self._called_at = -inf
 
 
 class Links:
@@ -148,9 +154,9 @@ class Links:
         endpoints, has_stalled = self._route.endpoints(), self._route.has_stalled
         if self._failed.issuperset(endpoints):
             self._failed.clear()
-        return min(
-            endpoints, key=lambda it: (it in self._failed, has_stalled(it), it != self.preferred)
-        )
+        turn = next((at for at, it in enumerate(endpoints) if it == self.preferred), 0)
+        in_turn = endpoints[turn:] + endpoints[:turn]
+        return min(in_turn, key=lambda it: (it in self._failed, has_stalled(it)))
 
     async def _connect(self) -> Link:
         winner, self._winner = self._winner, None
