@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from holdfast_client import _clock, _engine, _login, _machine
+from holdfast_client import _clock, _engine, _login, _machine, _watchdog
 
 Machine: Any = _machine.Machine
 _real_now = _clock.now
@@ -36,7 +36,7 @@ def install(defect: str) -> None:
         "ignore-silence": (Machine, "_silent_at", lambda _: math.inf),
         "keep-refused-token": (_login.Login, "forget", lambda _: None),
         "inherit-guards": (_engine.Engine, "is_inherited", lambda _: False),
-        "ignore-watchdog": (Machine, "_stalled_at", lambda _: math.inf),
+        "ignore-watchdog": (_watchdog.Watchdog, "_stalls_at", lambda _: math.inf),
     }
     if defect:
         kind, method, replacement = patches[defect]

@@ -101,13 +101,24 @@ def test_a_waiter_that_was_removed_while_it_was_away_stays_removed(saw_queued: b
     assert not bench.outcomes()
 
 
-def test_hung_work_loses_its_lease_and_waiters_get_another() -> None:
-    bench = Bench(watchdog=3).hold()
+def test_the_watchdog_takes_only_the_lock_of_work_without_progress() -> None:
+    bench = Bench("abc", ttl=600, watchdog=3).hold()
     bench.step(steps.Acquire(2, (WANT,)))
-    bench.step(after=9.5)
+    bench.receive(pb.Granted(2, 51))
+    bench.step(steps.Progress(2), after=2)
+    assert bench.until(steps.Resolve) == 1
     assert (bench.sent(), bench.outcomes()) == ([], {1: Cause.WATCHDOG})
-    bench.step(after=2)
-    assert isinstance(bench.did(steps.Begin)[0].first, pb.Open)
+
+
+def test_work_that_hangs_after_its_loss_is_evicted_after_a_ttl() -> None:
+    bench = Bench("abc", watchdog=2).hold()
+    bench.until(steps.Resolve)
+    for ping in range(1, 5):
+        bench.until(steps.Send)
+        assert bench.sent() == [pb.Ping(ping)]
+        bench.receive(pb.Renewed(ping))
+    assert bench.until(steps.Evicted) == 2
+    assert bench.sent() == [pb.Leave(1)]
 
 
 def test_close_waits_for_running_work() -> None:
@@ -117,7 +128,7 @@ def test_close_waits_for_running_work() -> None:
     bench.step(steps.Release(1))
     assert bench.sent() == [pb.Leave(1), pb.Close()]
     bench.step(after=m.CLOSE_SECONDS)
-    assert bench.machine.phase is m.Phase.FINISHED
+    assert bench.machine.has_left_its_lease()
 
 
 def closing_during_open() -> Bench:
@@ -175,6 +186,7 @@ def test_any_order_of_events_keeps_the_invariants(seed: int) -> None:
         if isinstance(event, steps.Release):
             working.discard(event.handle)
         bench.step(event, after=chance.choice([0] * 20 + [1, 3, 11]))
+        working -= {it.handle for it in bench.did(steps.Evicted)}
         for action in bench.actions:
             match action:
                 case steps.Confirm():

@@ -126,6 +126,15 @@ def test_a_certificate_is_valid_only_for_its_names(
     assert names_host(certificate, host) == matches
 
 
+def test_the_common_name_is_no_host() -> None:
+    assert not names_host({"subject": [[("commonName", "member")]]}, "member")
+
+
+def test_a_long_grace_asks_for_a_ttl() -> None:
+    with pytest.raises(holdfast.InvalidArgument, match="needs a ttl"):
+        resolve("a:1", {"grace": 6}, {})
+
+
 def test_settings_that_would_be_ignored_are_refused() -> None:
     options: Any = {"tll": 5}
     with pytest.raises(TypeError, match="tll"):

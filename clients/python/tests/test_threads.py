@@ -21,7 +21,7 @@ import pytest
 from conftest import PATIENCE, Member
 
 import holdfast_client as holdfast
-from holdfast_client import _holds
+from holdfast_client import _holds, _machine
 from holdfast_client import _messages as pb
 
 
@@ -161,6 +161,25 @@ def test_close_keeps_the_lock_of_another_thread(member: Member, hf: holdfast.Cli
             held.release()
         closing.result()
     assert pb.Close() in member.rest()
+
+
+def test_a_close_without_a_member_fails_once(
+    member: Member, hf: holdfast.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_machine, "CLOSE_SECONDS", 0.1)
+    member.server.stop(None).wait()
+    with pytest.raises(holdfast.Unavailable, match="locks stay"):
+        hf.close()
+    hf.close()
+
+
+def test_work_may_write_in_the_grace_of_an_unconfirmed_hold(hf: holdfast.Client) -> None:
+    with pytest.raises(holdfast.LockLost), hf.lock("a") as held:
+        held._ticket.end(holdfast.Cause.UNCONFIRMED)
+        held.put("k", "v")
+        held._ticket.ended_at -= PATIENCE
+        with pytest.raises(holdfast.StaleToken):
+            held.put("k", "v")
 
 
 def test_a_failing_shard_stops_the_others_first(hf: holdfast.Client) -> None:

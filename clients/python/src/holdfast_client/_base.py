@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar, Unpack
 from . import _clock, _jobs, _redirect
 from ._calls import Fences
 from ._engine import Engine, Job, engines
-from ._errors import Closed, InvalidArgument, StillHeld
+from ._errors import Closed, InvalidArgument, StillHeld, Unavailable
 from ._events import FLUSH_SECONDS
 from ._holds import SHARED, KeyJobs, Spec, Ticket, spec, want
 from ._keys import Keys
@@ -193,7 +193,7 @@ class BaseClient(KeyJobs, Generic[L]):
         return Job(self._engine(), self._engine().session.attached)
 
     def _close(self, caller: object, drain: float | None) -> Steps:
-        """Begins to close. The result yields what to wait for, and raises if work remains."""
+        """Begins to close. The result yields what to wait for, and raises if locks remain."""
         engine = self._engine()
         limit = _DEFAULT_DRAIN_SECONDS if drain is None else seconds("drain", drain)
         for ticket in _tickets(engine):
@@ -248,6 +248,11 @@ def _check_closed(engine: Engine) -> None:
     if held and not engine.finished.is_done:
         names = describe(held[0].spec.wants)
         raise StillHeld(f"the work under {names} has not returned, and keeps its lock until then")
+    is_unrevoked = not engine.finished.is_done or engine.session.machine.has_left_its_lease()
+    if is_unrevoked and not engine.has_close_failed:
+        engine.has_close_failed = True
+        why = engine.session.trouble or "no response in time"
+        raise Unavailable(f"the session was not ended, so its locks stay until it expires: {why}")
 
 
 def _tickets(engine: Engine) -> list[Ticket]:

@@ -104,8 +104,8 @@ class Pending:
         """Whether a drain waits for this."""
         return False
 
-    def given_up(self) -> list[pb.LostHold]:
-        """Returns the names of a hold that this client has ended by its own clock."""
+    def take_given_up(self) -> list[pb.LostHold]:
+        """Returns the names of a hold that this client has ended by its own clock, once."""
         return []
 
 
@@ -151,6 +151,8 @@ class Engine:
         #: A close first drains, then has `stopped` all work, and at last has `finished`.
         self.is_closing = False
         self.stopped, self.finished = Pending(self), Pending(self)
+        #: Whether a close has raised that its lease stays, which later ones do not repeat.
+        self.has_close_failed = False
         self.pending: dict[int, Pending] = {}
         self.events, self.loop = Events(), Loop()
         route = Route(self.loop, settings, self.events, self._give_up)
@@ -336,10 +338,12 @@ class Engine:
         generation = self.calls.route.generation
         self.post_call(partial(setattr, self.calls.links, "generation", generation))
 
-    def _report(self, action: steps.Notify | steps.Resolve) -> None:
+    def _report(self, action: steps.Notify | steps.Resolve | steps.Evicted) -> None:
         if pending := self.pending.get(action.handle):
             if isinstance(action, steps.Notify):
                 pending.notice(action.message)
+            elif isinstance(action, steps.Evicted):
+                self.post(partial(self._report_loss, pending))
             else:
                 pending.resolve(action.error)
 
@@ -352,7 +356,10 @@ class Engine:
     def _withdraw(self, pending: Pending) -> None:
         self.pending.pop(pending.handle, None)
         self.session.step(steps.Release(pending.handle))
-        if holds := pending.given_up():
+        self._report_loss(pending)
+
+    def _report_loss(self, pending: Pending) -> None:
+        if holds := pending.take_given_up():
             receipt = _LossReceipt(self, holds)
             self.pending[receipt.handle] = receipt
             self.session.step(steps.Receipt(pending.handle, receipt.handle))

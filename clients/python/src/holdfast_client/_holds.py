@@ -200,7 +200,7 @@ class Ticket(Pending):
             if self.engine.is_inherited():
                 self.end(Cause.FORKED)
             elif _clock.now() >= self.engine.session.usable_until:
-                self.end(self.engine.session.expiry_cause)
+                self.end(Cause.UNCONFIRMED)
         return self.error is not None
 
     def seconds_left(self) -> float:
@@ -258,13 +258,13 @@ class Ticket(Pending):
     def _may_leave(self) -> bool:
         return not self.pins and not (self.aborts and self.was_cut_short())
 
-    def given_up(self) -> list[pb.LostHold]:
+    def take_given_up(self) -> list[pb.LostHold]:
         # A loss can come between the last check of the work and the note that it has returned.
         if self.has_succeeded or not self._was_lost_at_work:
             return []
         if not isinstance(self.error, errors.LockLost) or self.error.cause not in _REPORTED:
             return []
-        cause = _REPORTED[self.error.cause]
+        cause, self._was_lost_at_work = _REPORTED[self.error.cause], False
         return [pb.LostHold(want.name, self.token, cause) for want in self.spec.wants]
 
     def was_cut_short(self) -> bool:
@@ -447,6 +447,9 @@ class Guard(KeyJobs):
             cause = Cause.SESSION_ENDED
         elif ticket.has_ended() and isinstance(ticket.error, errors.LockLost):
             cause = ticket.error.cause
+            # The cluster may still have the places, so the work can save its state in the grace.
+            if cause in _REPORTED and _clock.now() < ticket.ended_at + engine.grace():
+                cause = None
         if cause and cause not in _ORDERLY:
             raise errors.StaleToken(str(machine.loss(ticket.spec.wants, cause)), cause)
         return tuple(

@@ -11,7 +11,8 @@ whenever it has to enter its queues again. Invariants:
 
 - A hold is usable until the sending time of the last answered renewal, plus 95 % of the TTL,
   minus the grace. Each step checks this first, so a late answer cannot revive a hold.
-- A hold that has ended keeps its places, and the session is renewed, until `Release`.
+- A hold that has ended keeps its places, and the session is renewed, until `Release` or until
+  the watchdog evicts it.
 - Each race of Attaches has a higher epoch, and renews from its first sending. Only the messages of
   its winner are read.
 """
@@ -39,6 +40,7 @@ from ._steps import (
     Dial,
     Disconnect,
     Event,
+    Evicted,
     Failed,
     Found,
     Heartbeat,
@@ -59,6 +61,7 @@ from ._steps import (
     Shutdown,
     Use,
 )
+from ._watchdog import Watchdog
 
 #: The part of the TTL that the client relies on. The rest covers the drift of clocks.
 _TRUSTED = 0.95
@@ -143,8 +146,7 @@ class Machine:
         self._users: set[int] = set()
         #: The handles of the holds that have not ended.
         self._holding: set[int] = set()
-        #: When the work under each granted request last reported progress, oldest first.
-        self._progress: OrderedDict[int, float] = OrderedDict()
+        self._watchdog = Watchdog(settings.watchdog)
         self._lease = self._epoch = self._last_id = self._last_ping = 0
         self._renewed_at = -inf
         #: How long the latest answer to an Open, Attach or Ping has taken.
@@ -188,9 +190,8 @@ class Machine:
                 self._await_leave(handle, receipt)
             case Relax():
                 self._relax(event)
-            case Progress(handle) if handle in self._progress:
-                self._progress[handle] = now
-                self._progress.move_to_end(handle)
+            case Progress(handle):
+                self._watchdog.note_progress(now, handle)
             case Found(attempt) if attempt in self._search.attempts:
                 self._connect(attempt)
             case Received(attempt, message):
@@ -225,9 +226,9 @@ class Machine:
         """Whether the client is closed, and all its work has returned."""
         return self._close_by < inf or self.phase is Phase.FINISHED
 
-    def expiry_cause(self) -> Cause:
-        """Returns why the holds end if the session is not renewed again."""
-        return Cause.WATCHDOG if self._stalled_at() <= self._usable_until() else Cause.UNCONFIRMED
+    def has_left_its_lease(self) -> bool:
+        """Whether the client has closed, and no member has confirmed the end of its session."""
+        return self.phase is Phase.FINISHED and bool(self._lease) and self._now >= self._close_by
 
     def has_finished_without(self, handle: int) -> bool:
         """Whether the client is closed, and the cluster has confirmed the end of this request."""
@@ -240,8 +241,7 @@ class Machine:
         times.append(self._search.due_at(self._holds_end()))
         if self._holding:
             times.append(self._usable_until())
-        if self._lease:
-            times.append(max(self._stalled_at(), self._until()))
+        times.append(self._watchdog.due_at(self.ttl))
         if self._search.need is Need.MOVE:
             times.append(self._stream.move_until)
         if self._search.need is Need.RETURN:
@@ -252,18 +252,14 @@ class Machine:
 
     # Time.
 
-    def _until(self) -> float:
-        return self._renewed_at + _TRUSTED * self.ttl
-
     def _usable_until(self) -> float:
-        return self._until() - self._settings.grace_for(self.ttl)
+        return self._renewed_at + _TRUSTED * self.ttl - self._settings.grace_for(self.ttl)
 
     def _holds_end(self) -> float | None:
         return self._usable_until() if self._holding else None
 
     def _may_ping(self) -> bool:
-        is_free = self.phase is Phase.ATTACHED and self._stream.sent_at is None
-        return is_free and self._now < self._stalled_at()
+        return self.phase is Phase.ATTACHED and self._stream.sent_at is None
 
     def _ping_at(self) -> float:
         early = max(self._stream.ping_jitter, _HURRY * self._stream.starved)
@@ -293,16 +289,15 @@ class Machine:
             late_at = min(late_at, max(since, self._expecting_since) + patience)
         return late_at + stream.starved
 
-    def _stalled_at(self) -> float:
-        return next(iter(self._progress.values()), inf) + self._settings.watchdog
-
     def _expire(self) -> None:
-        is_stalled = self._now >= self._stalled_at()
+        # The earlier deadline is the cause.
+        while handle := self._watchdog.stalled(min(self._now, self._usable_until())):
+            self._lose(self._requests[handle], Cause.WATCHDOG)
         if self._now >= self._usable_until():
-            self._lose_all(Cause.WATCHDOG if is_stalled else Cause.UNCONFIRMED)
-        if is_stalled and self._now >= self._until():
-            # The work may never return. Its lease is left to expire, and waiters get another.
-            self._break(errors.SessionEnded(Cause.WATCHDOG.value))
+            self._lose_all(Cause.UNCONFIRMED)
+        while handle := self._watchdog.hung(self._now, self.ttl):
+            self._release(handle)
+            self._actions.append(Evicted(handle))
 
     def _advance(self) -> None:
         if self._now >= self._reenter_at:
@@ -429,8 +424,6 @@ class Machine:
 
     def _need(self) -> Need | None:
         stream = self._stream
-        if self._now >= self._stalled_at():
-            return None
         if stream.is_overdue or self.phase is Phase.SEARCHING:
             return Need.ATTACH if self._lease else Need.OPEN
         if self.phase is not Phase.ATTACHED or stream.close_sent:
@@ -520,7 +513,6 @@ class Machine:
         for request in self._waiters():
             self._ask(request.handle)
         self._have_left(*self._leaving)
-        self._progress.clear()
         self._lease, self._renewed_at = 0, -inf
 
     def _attached(self, attempt: Attempt, message: pb.Attached) -> None:
@@ -594,7 +586,7 @@ class Machine:
     def _release(self, handle: int) -> None:
         self._users.discard(handle)
         self._asking.discard(handle)
-        self._progress.pop(handle, None)
+        self._watchdog.forget(handle)
         if request := self._requests.pop(handle, None):
             self._end_hold(request, errors.LockLost("the hold was released", Cause.RELEASED))
             left = request.id
@@ -734,7 +726,7 @@ class Machine:
             request = self._by_id[granted.id]
             request.token = granted.token
             self._holding.add(request.handle)
-            self._progress[request.handle] = self._now
+            self._watchdog.note_granted(self._now, request.handle)
             self._actions.append(Notify(request.handle, granted))
         self._stream.grants.clear()
 
@@ -765,6 +757,7 @@ class Machine:
         if request.handle in self._holding:
             error = loss(request.asked_for.wants, cause, message)
             self._end_hold(request, error)
+            self._watchdog.note_lost(self._now, request.handle)
             self._actions.append(Resolve(request.handle, error))
 
     def _lose_all(self, cause: Cause) -> None:
@@ -785,7 +778,10 @@ def describe(wants: tuple[pb.Want, ...]) -> str:
 def loss(wants: tuple[pb.Want, ...], cause: Cause, lost: pb.Lost | None = None) -> errors.LockLost:
     """Returns the error for the end of a hold."""
     detail = f" ({lost.reason!r})" if lost and lost.reason else ""
-    return errors.LockLost(f"lost {describe(wants)}: {cause.value}{detail}", cause)
+    why = (
+        "its work reported no progress to the watchdog" if cause is Cause.WATCHDOG else cause.value
+    )
+    return errors.LockLost(f"lost {describe(wants)}: {why}{detail}", cause)
 
 
 def _size(command: pb.Request) -> int:

@@ -181,7 +181,10 @@ class Recorder:
             job = self._guard._job(lambda _, fences: call(fences=lambda: fences()[:0]))
         try:
             job.start()
-            await self._engine.calls.loop.until(job.changes, job.is_settled)
+            # Before the work, only this can satisfy the watchdog.
+            pace = CHECK_SECONDS if method == BEGIN else inf
+            while not await self._engine.calls.loop.until(job.changes, job.is_settled, pace):
+                self._ticket.progress()
             if not job.is_done:
                 job.raise_error()
             return job.result

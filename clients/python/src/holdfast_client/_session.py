@@ -34,7 +34,7 @@ class Session:
         self,
         calls: Calls,
         events: Events,
-        report: Callable[[steps.Notify | steps.Resolve], None],
+        report: Callable[[steps.Notify | steps.Resolve | steps.Evicted], None],
     ) -> None:
         self._calls, self._events, self._report = calls, events, report
         self._route, self._loop, settings = calls.route, calls.route.loop, calls.route.settings
@@ -44,8 +44,6 @@ class Session:
         self.machine = machine.Machine(settings, owner, self._search)
         self.usable_until = -inf
         self.owner = owner
-        #: Why holds end if they reach `usable_until`.
-        self.expiry_cause = errors.Cause.UNCONFIRMED
         self.lease = 0
         self.endpoint = self._route.endpoints()[0]
         #: Why no session is attached, or None.
@@ -74,7 +72,6 @@ class Session:
             _reap.note(self.lease, 0, self._events)
         if was_searching and not self._search.is_running():
             self._lines.keep(None)
-        self.expiry_cause = self.machine.expiry_cause()
 
     def keep(self) -> None:
         """Opens a session, and another whenever it ends, until the cluster refuses that."""
@@ -126,7 +123,7 @@ class Session:
             case steps.Notify(_, pb.Granted(token=token)):
                 self._note_token(token)
                 self._report(action)
-            case steps.Notify() | steps.Resolve():
+            case steps.Notify() | steps.Resolve() | steps.Evicted():
                 self._report(action)
             case steps.Dial(attempt):
                 if slow := self._search.attempts[:-1]:

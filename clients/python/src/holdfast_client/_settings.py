@@ -26,13 +26,14 @@ class Options(TypedDict, total=False):
 
     Attributes:
         ttl: How long the locks of a dead or silent process stay held. The cluster raises it to its
-            minimum. By default the cluster chooses: 10, or more if its members have
-            `--holdfast-default-session-ttl`.
+            minimum. By default the cluster chooses: 30, unless its members have another
+            `--holdfast-default-session-ttl`, and at least 10.
         grace: How long before the session can expire the work is told to stop. Default a fifth
-            of the granted TTL. At most half of `ttl`, or 5 without one.
+            of the granted TTL. At most half of `ttl`. More than 5 needs an explicit `ttl`.
         timeout: The limit for connecting, for a try, and for each read or write. Default 5.
-        watchdog: If set, the client stops renewing while any hold has not called `progress()`
-            for this long. All its holds are then lost, so that hung work cannot keep a lock.
+        watchdog: If set, a hold is lost when its work has not called `progress()` for this long.
+            If the work does not return either, its lock is released after this time or the TTL,
+            whichever is longer.
         owner: The name that others see, at most 256 bytes. Default `HOST:PID`.
         user: `NAME` or `NAME:PASSWORD`. Default `ETCDCTL_USER`.
         password: Default `ETCDCTL_PASSWORD`.
@@ -176,6 +177,10 @@ def resolve(
         raise InvalidArgument(f"ttl must be whole seconds, at most {_LONGEST_TTL_SECONDS}: {ttl}")
     grace = options.get("grace")
     if grace is not None and seconds("grace", grace) > ttl / 2:
+        if options.get("ttl") is None:
+            raise InvalidArgument(
+                f"grace is at most half of the ttl, so {grace} s needs a ttl: pass one"
+            )
         raise InvalidArgument(f"grace must be at most half of the ttl of {ttl} s, not {grace}")
     owner = options.get("owner")
     if owner is not None and len(to_bytes("owner", owner)) > _LONGEST_OWNER_BYTES:

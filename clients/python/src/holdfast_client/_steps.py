@@ -174,4 +174,22 @@ class Resolve(Struct):
     error: HoldfastError | None = None
 
 
-Action = Dial | Begin | Check | Send | Ready | Overdue | Disconnect | Confirm | Notify | Resolve
+class Evicted(Struct):
+    """The watchdog has released a hold whose work has not returned."""
+
+    handle: int
+
+
+Action = (
+    Dial
+    | Begin
+    | Check
+    | Send
+    | Ready
+    | Overdue
+    | Disconnect
+    | Confirm
+    | Notify
+    | Resolve
+    | Evicted
+)

@@ -18,7 +18,7 @@ from . import _machine as machine
 from ._base import BaseClient, BaseLock, candidacy, namer
 from ._blocks import Blocks
 from ._engine import Job, Pending
-from ._errors import Busy, Cancelled, Closed, LockLost, StillHeld
+from ._errors import Busy, Cancelled, Closed, LockLost, StillHeld, Unavailable
 from ._groups import MOST_SHARDS, RESTART_SECONDS, BaseGroup, Membership, Sharing
 from ._holds import SHARED, Ask, Guard, KeyJobs, Spec, Ticket
 from ._jobs import Leader, Queue
@@ -454,7 +454,7 @@ class Client(BaseClient[Lock], _Keys):
     def __exit__(self, *exception: object) -> None:
         try:
             self.close()
-        except StillHeld:
+        except (StillHeld, Unavailable):
             if not any(exception):
                 raise
 
@@ -628,6 +628,7 @@ class Client(BaseClient[Lock], _Keys):
         After the drain, all holds end with `LockLost`. This releases what this thread has from
         `acquire()`. Other holds stay until their work has returned, for which this waits `grace`
         and five seconds. Then it raises `StillHeld`, and the rest happens in the background.
+        It raises `Unavailable` if no member ends the session, whose locks then stay for the TTL.
 
         Inside a call of `once`, as in a signal handler on its thread, this returns at once, so
         that the call can continue. The end of the interpreter closes a client without a drain.

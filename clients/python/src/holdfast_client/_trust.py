@@ -28,10 +28,7 @@ def names_host(certificate: Any, host: str) -> bool:
         wanted = host.encode("idna").decode().lower().rstrip(".")
     else:
         return any(kind == "IP Address" and ip_address(it.strip()) == address for kind, it in names)
-    # Unlike in our other clients, the common name counts in a certificate without other names.
-    # Released programs rely on that.
-    fields = names or [field for part in certificate.get("subject", ()) for field in part]
-    given = {name.lower() for kind, name in fields if kind in ("DNS", "commonName")}
+    given = {name.lower() for kind, name in names if kind == "DNS"}
     parent = wanted.partition(".")[2]
     return wanted in given or (bool(parent) and f"*.{parent}" in given)
 

@@ -34,7 +34,7 @@ from ._base import BaseClient, BaseLock, candidacy, namer
 from ._blocks import Blocks
 from ._cancellation import was_cancelled_only_for
 from ._engine import Job
-from ._errors import Busy, Closed, LockLost, StillHeld
+from ._errors import Busy, Closed, LockLost, StillHeld, Unavailable
 from ._groups import MOST_SHARDS, RESTART_SECONDS, BaseGroup, Membership, Sharing
 from ._holds import SHARED, Ask, Guard, KeyJobs, Spec, Ticket
 from ._jobs import Leader, Queue
@@ -368,7 +368,7 @@ class Client(BaseClient[Lock], _Keys):
     async def __aexit__(self, *exception: object) -> None:
         try:
             await self.close()
-        except StillHeld:
+        except (StillHeld, Unavailable):
             if not any(exception):
                 raise
 
@@ -579,7 +579,8 @@ class Client(BaseClient[Lock], _Keys):
         After the drain, all holds end with `LockLost`. This releases what this task has from
         `acquire()`. Other holds stay until their work has returned, for which this waits `grace`
         and five seconds. Then it raises `StillHeld`, and the rest happens in the background, as it
-        does if this is cancelled.
+        does if this is cancelled. It raises `Unavailable` if no member ends the session, whose
+        locks then stay for the TTL.
         """
         await _take(self._close(_current_task(), drain))
 

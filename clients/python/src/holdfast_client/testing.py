@@ -11,7 +11,7 @@ import os
 import subprocess
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Self, Unpack
 
 from . import _redirect
@@ -113,14 +113,14 @@ class Member:
         if self._clients and self._process.poll() is None:
             self.resume()
         while self._clients:
-            self._clients.pop().close(drain=0)
+            _close(self._clients.pop())
 
     def _end_sessions(self, redirect: _redirect.Redirect) -> None:
         try:
             if self._process.poll() is None:
                 self.resume()
             for client in self._clients:
-                client.close(drain=0)
+                _close(client)
         finally:
             for engine in redirect.engines:
                 engine.shut_down()
@@ -137,3 +137,9 @@ class Member:
     def _read(self) -> str:
         assert self._process.stdout
         return self._process.stdout.readline().decode().strip()
+
+
+def _close(client: Client) -> None:
+    # The member may have ended, and all locks with it.
+    with suppress(Unavailable):
+        client.close(drain=0)
