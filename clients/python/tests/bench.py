@@ -6,6 +6,7 @@ from holdfast_client import _errors as errors
 from holdfast_client import _machine as m
 from holdfast_client import _messages as pb
 from holdfast_client import _steps as steps
+from holdfast_client._requests import Phase
 from holdfast_client._search import Attempt, Search
 from holdfast_client._settings import Endpoint, Options, resolve
 
@@ -47,14 +48,14 @@ class Bench:
         for dial in self.did(steps.Dial) if self.connects else ():
             self.actions += self.machine.step(self.now, steps.Found(dial.attempt))
         self.begun += (begin.attempt for begin in self.did(steps.Begin))
-        assert self.machine.deadline() > self.now or self.machine.phase is m.Phase.FINISHED
+        assert self.machine.deadline() > self.now or self.machine.phase is Phase.FINISHED
 
     def until(self, kind: type) -> float:
         """Returns the time that passes until the machine does this, which it may just have done."""
         began = self.now
         while not self.did(kind):
             assert self.now < began + 1000, f"no {kind}"
-            assert self.machine.phase is not m.Phase.FINISHED, f"it has finished without {kind}"
+            assert self.machine.phase is not Phase.FINISHED, f"it has finished without {kind}"
             self.step(after=self.machine.deadline() - self.now + 1e-9)
         return round(self.now - began, 3)
 

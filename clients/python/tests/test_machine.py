@@ -12,6 +12,7 @@ from holdfast_client import _machine as m
 from holdfast_client import _messages as pb
 from holdfast_client import _steps as steps
 from holdfast_client._errors import Cause
+from holdfast_client._requests import MOST_UNANSWERED, Phase
 
 
 def test_a_renewal_that_arrives_with_the_deadline_revives_nothing() -> None:
@@ -39,11 +40,11 @@ def test_a_ping_overtakes_a_flood_of_commands() -> None:
     for handle in range(1, 1001):
         bench.step(steps.Acquire(handle, (WANT,)))
     bench.attached()
-    assert len(bench.sent()) == m.MOST_UNANSWERED
-    bench.step(steps.Release(m.MOST_UNANSWERED + 1), after=4)
+    assert len(bench.sent()) == MOST_UNANSWERED
+    bench.step(steps.Release(MOST_UNANSWERED + 1), after=4)
     assert bench.sent() == [pb.Ping(1)]
     bench.receive(pb.Queued(1, 50))
-    assert bench.sent() == [pb.Enter(m.MOST_UNANSWERED + 2, (WANT,))]
+    assert bench.sent() == [pb.Enter(MOST_UNANSWERED + 2, (WANT,))]
 
 
 def test_a_refused_leave_is_repeated_on_a_new_stream() -> None:
@@ -148,7 +149,7 @@ def test_close_ends_a_session_that_is_being_opened() -> None:
 def test_close_does_not_repeat_an_open(ending: Callable[[Bench], None]) -> None:
     bench = closing_during_open()
     ending(bench)
-    assert bench.machine.phase is m.Phase.FINISHED
+    assert bench.machine.phase is Phase.FINISHED
     assert not bench.did(steps.Begin)
 
 

@@ -20,7 +20,8 @@ from ._events import FLUSH_SECONDS
 from ._holds import SHARED, KeyJobs, Spec, Ticket, spec, want
 from ._keys import Keys
 from ._loop import Routine
-from ._machine import CLOSE_SECONDS, describe
+from ._machine import CLOSE_SECONDS
+from ._requests import describe
 from ._settings import Options, resolve, seconds, to_bytes, to_name
 from ._steps import Role
 from ._waiting import Steps, Wait, block

@@ -22,7 +22,6 @@ from typing import Any, Generic, TypeVar
 
 from . import _clock, _hosts
 from . import _errors as errors
-from . import _machine as machine
 from . import _messages as pb
 from . import _steps as steps
 from ._calls import Calls
@@ -34,6 +33,7 @@ from ._login import Login
 from ._lookups import Lookups
 from ._loop import Loop, Routine, Task
 from ._passwords import Passwords
+from ._requests import Phase
 from ._route import Route
 from ._session import Session
 from ._settings import Settings
@@ -302,7 +302,7 @@ class Engine:
     def _serve(self) -> None:
         """Returns when the client is closed, and has ended its session and its writer's lease."""
         session, revoking = self.session, None
-        while session.machine.phase is not machine.Phase.FINISHED and not self._is_ending:
+        while session.machine.phase is not Phase.FINISHED and not self._is_ending:
             left = session.machine.deadline() - _clock.now()
             self.loop.turn(min(left, _SESSION_SLEEP_SECONDS))
             session.step(None)

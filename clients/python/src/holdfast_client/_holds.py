@@ -12,7 +12,6 @@ from typing import TypeVar
 
 from . import _clock
 from . import _errors as errors
-from . import _machine as machine
 from . import _messages as pb
 from . import _steps as steps
 from ._calls import Fences
@@ -22,6 +21,7 @@ from ._events import log
 from ._http2 import Metadata
 from ._keys import Keys, Values, transaction
 from ._loop import Routine
+from ._requests import describe, loss
 from ._settings import refuse_address, seconds, to_bytes, to_name, to_text, whole
 from ._steps import Role
 from ._waiting import Changes, Steps, Wait, block
@@ -73,7 +73,7 @@ class Spec:
         if not 1 <= len(self.wants) <= _MOST_NAMES:
             raise InvalidArgument(f"pass 1 to {_MOST_NAMES} names, not {len(self.wants)}")
         if len({want.name for want in self.wants}) < len(self.wants):
-            raise InvalidArgument(f"the names must differ: {machine.describe(self.wants)}")
+            raise InvalidArgument(f"the names must differ: {describe(self.wants)}")
         if sum(len(want.name) + len(want.value) for want in self.wants) > _LARGEST_REQUEST_BYTES:
             raise InvalidArgument("the names and values of a request must not exceed 1 MiB")
 
@@ -185,7 +185,7 @@ class Ticket(Pending):
 
     def _emit(self, level: int, event: str, text: str = "") -> None:
         name = to_text(self.spec.wants[0].name)
-        text = text or f"{event} {machine.describe(self.spec.wants)} with token {self.token}"
+        text = text or f"{event} {describe(self.spec.wants)} with token {self.token}"
         self.engine.events.emit(level, event, text, lock=name, token=self.token)
 
     def report_unrecorded(self, cause: str) -> None:
@@ -213,7 +213,7 @@ class Ticket(Pending):
 
     def end(self, cause: Cause) -> None:
         """Tells the work to stop. The places stay until `release`."""
-        self.resolve(machine.loss(self.spec.wants, cause))
+        self.resolve(loss(self.spec.wants, cause))
 
     def release(self) -> bool:
         """Leaves the queues. Returns whether the hold had ended before this first release."""
@@ -303,7 +303,7 @@ class Ticket(Pending):
 
         if self.only_reports_end(error) or not _stems_from(error, is_passing):
             return False
-        names = machine.describe(self.spec.wants)
+        names = describe(self.spec.wants)
         text = f"an outage has ended the work under {names}, which queues again: {error!r}"
         self._emit(logging.WARNING, "requeued", text)
         return True
@@ -346,7 +346,7 @@ class Guard(KeyJobs):
         self._client = client
 
     def __repr__(self) -> str:
-        names, state = machine.describe(self._ticket.spec.wants), "held" if self.valid else "ended"
+        names, state = describe(self._ticket.spec.wants), "held" if self.valid else "ended"
         return f"<{type(self).__name__} {names}, token {self.token}, {state}>"
 
     @property
@@ -451,7 +451,7 @@ class Guard(KeyJobs):
             if cause in _REPORTED and _clock.now() < ticket.ended_at + engine.grace():
                 cause = None
         if cause and cause not in _ORDERLY:
-            raise errors.StaleToken(str(machine.loss(ticket.spec.wants, cause)), cause)
+            raise errors.StaleToken(str(loss(ticket.spec.wants, cause)), cause)
         return tuple(
             (
                 "holdfast-fence-bin" if place.limit == 1 else "holdfast-fence-shared-bin",

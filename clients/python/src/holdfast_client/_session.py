@@ -17,6 +17,7 @@ from ._errors import HoldfastError
 from ._events import Events
 from ._lines import Lines
 from ._losses import LossReports
+from ._requests import Phase
 from ._search import Search
 from ._settings import Endpoint
 from ._waiting import Changes
@@ -66,7 +67,7 @@ class Session:
         for action in self.machine.step(_clock.now(), event, starved):
             self._perform(action)
         # The last reports of a closed client need its connection, which ends with the loop.
-        if self.machine.phase is not machine.Phase.FINISHED:
+        if self.machine.phase is not Phase.FINISHED:
             self._lines.end_all_but((self.machine.stream, *self._search.attempts))
         else:
             _reap.note(self.lease, 0, self._events)
@@ -161,7 +162,7 @@ class Session:
 
     def _note_trouble(self, endpoint: Endpoint, error: str) -> None:
         is_news = self.trouble is None or not self.lease
-        is_trouble = is_news and self.machine.phase is not machine.Phase.FINISHED
+        is_trouble = is_news and self.machine.phase is not Phase.FINISHED
         level, address = logging.WARNING if is_trouble else logging.DEBUG, endpoint.address
         self.trouble = f"{address}: {error}"
         self._route.note_attached(False)

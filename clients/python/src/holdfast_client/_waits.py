@@ -18,8 +18,8 @@ from . import _errors as errors
 from . import _messages as pb
 from ._holds import LEAST_ANSWER_SECONDS, Ticket
 from ._lookups import Lookup
-from ._machine import describe
 from ._refusals import busy
+from ._requests import describe
 from ._settings import to_text
 from ._steps import Role
 from ._waiting import Steps, Wait
