@@ -95,7 +95,9 @@ def error(metadata: Mapping[str, str], has_member: bool = False) -> HoldfastErro
             )
         if has_member:
             return errors.UnknownMethod(f"a proxy has no route to a member: {text}")
-        return errors.Unsupported(f"the endpoint is not a member of Holdfast: {text}")
+        return errors.Unsupported(
+            f"the endpoint is not a member of Holdfast, but perhaps etcd: {text}"
+        )
     by_text = next((kind for end, kind in _BY_TEXT.items() if text.endswith(end)), None)
     kind = _BY_REASON.get(metadata.get("holdfast-reason", "")) or by_text
     return (kind or _BY_CODE.get(code, errors.Unavailable))(text)
