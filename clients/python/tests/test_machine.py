@@ -106,8 +106,9 @@ def test_the_watchdog_takes_only_the_lock_of_work_without_progress() -> None:
     bench = Bench("abc", ttl=600, watchdog=3).hold()
     bench.step(steps.Acquire(2, (WANT,)))
     bench.receive(pb.Granted(2, 51))
-    bench.step(steps.Progress(2), after=2)
-    assert bench.until(steps.Resolve) == 1
+    # The machine's thread runs only after both deadlines.
+    bench.machine.note_progress(bench.now + 2, 2)
+    bench.step(after=4)
     assert (bench.sent(), bench.outcomes()) == ([], {1: Cause.WATCHDOG})
 
 

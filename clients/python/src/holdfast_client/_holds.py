@@ -120,7 +120,6 @@ class Ticket(Pending):
         self.ended_at = inf
         self._logs_all = log.isEnabledFor(logging.DEBUG)
         self._is_withdrawn = self._was_lost_at_work = False
-        self._is_progress_posted = False
 
     def enter(self) -> None:
         event = steps.Acquire(self.handle, self.spec.wants, self.spec.wait == 0, self.spec.role)
@@ -283,13 +282,8 @@ class Ticket(Pending):
             self.keeper = None
 
     def progress(self) -> None:
-        if self.engine.settings.watchdog < inf and not self._is_progress_posted:
-            self._is_progress_posted = True
-            self.engine.post(self._report_progress)
-
-    def _report_progress(self) -> None:
-        self._is_progress_posted = False
-        self.engine.session.step(steps.Progress(self.handle))
+        if self.engine.settings.watchdog < inf:
+            self.engine.session.progress[self.handle] = _clock.now()
 
     def only_reports_end(self, error: BaseException | None) -> bool:
         """Whether `error` is no more than the work's reaction to the end of this hold."""

@@ -44,7 +44,6 @@ from ._steps import (
     NewPassword,
     Notify,
     Overdue,
-    Progress,
     Ready,
     Receipt,
     Received,
@@ -108,8 +107,6 @@ class Machine(Requests):
                 self._await_leave(handle, receipt)
             case Relax():
                 self._relax(event)
-            case Progress(handle):
-                self._watchdog.note_progress(now, handle)
             case Found(attempt) if attempt in self._search.attempts:
                 self._connect(attempt)
             case Received(attempt, message):
@@ -139,6 +136,10 @@ class Machine(Requests):
                 self._lose_all(Cause.CLOSED)
         self._advance()
         return self._actions
+
+    def note_progress(self, at: float, handle: int) -> None:
+        """Call it before a step, in the order of `at`, so that no timely report comes too late."""
+        self._watchdog.note_progress(at, handle)
 
     def is_ending(self) -> bool:
         """Whether the client is closed, and all its work has returned."""

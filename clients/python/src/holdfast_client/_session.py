@@ -50,6 +50,8 @@ class Session:
         #: Why no session is attached, or None.
         self.trouble: str | None = f"{self.endpoint.address}: no response yet"
         self.changes = Changes()
+        #: By handle, when work has reported progress since the last step. Any thread may add to it.
+        self.progress: dict[int, float] = {}
         self._lines = Lines(calls, self.machine, self.step)
         self.losses = LossReports(self._loop, self._lines)
         self._refusal: HoldfastError | None = None
@@ -64,7 +66,12 @@ class Session:
         if isinstance(event, steps.Failed) and event.attempt in self._search.attempts:
             self._note_miss(event.attempt.endpoint, str(event.error))
         was_searching = self._search.is_running()
-        for action in self.machine.step(_clock.now(), event, starved):
+        now = _clock.now()
+        if self.progress:
+            reports = [(self.progress.pop(handle), handle) for handle in self.progress.copy()]
+            for at, handle in sorted(reports):
+                self.machine.note_progress(at, handle)
+        for action in self.machine.step(now, event, starved):
             self._perform(action)
         # The last reports of a closed client need its connection, which ends with the loop.
         if self.machine.phase is not Phase.FINISHED:

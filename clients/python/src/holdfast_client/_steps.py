@@ -52,10 +52,6 @@ class Relax(Struct):
     receipt: int
 
 
-class Progress(Struct):
-    handle: int
-
-
 class Found(Struct):
     """The attempt is connected and has its token. `Begin` follows if it is still needed."""
 
@@ -110,7 +106,6 @@ Event = (
     | Release
     | Receipt
     | Relax
-    | Progress
     | Found
     | Received
     | Failed
