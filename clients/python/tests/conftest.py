@@ -2,7 +2,7 @@
 
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from queue import SimpleQueue
@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar, get_args
 import grpc
 import pytest
 
-from holdfast_client import _codec
+from holdfast_client import _attempts, _codec
 from holdfast_client import _messages as pb
 
 R = TypeVar("R")
@@ -49,7 +49,8 @@ class Put(NamedTuple):
 class Member:
     def __init__(self, pool: ThreadPoolExecutor) -> None:
         self.received: SimpleQueue[object] = SimpleQueue()
-        self.members = [b"me"]
+        #: The shards of each worker. By default it has all, and None is a member of 0.9.0.
+        self.shards: Collection[int] | None = range(10_000)
         #: The TTL that it grants, and the metadata of each Session call.
         self.ttl = 600
         self.sessions: list[dict[str, str]] = []
@@ -74,6 +75,7 @@ class Member:
         unary = grpc.unary_unary_rpc_method_handler
         services: dict[str, dict[str, Any]] = {
             "holdfast.v1.Locks": locks,
+            "holdfast.v1.Changes": {"Follow": grpc.unary_stream_rpc_method_handler(self._follow)},
             "holdfast.v1.Keys": {"OpenWriter": unary(self._open_writer)},
             "etcdserverpb.KV": {"Put": unary(self._put), "Range": unary(self._probe)},
             "etcdserverpb.Lease": {"LeaseRevoke": unary(self._revoke)},
@@ -132,9 +134,19 @@ class Member:
                     answers.put(pb.Closed())
 
     def _watch(self, request: bytes, context: Any) -> Iterator[bytes]:
-        holders = tuple(pb.Place(key=member, value=member) for member in self.members)
+        yield _codec.encode(pb.WatchResponse(pb.Lock(holders=(pb.Place(value=b"me"),))))
+
+    def _follow(self, request: bytes, context: Any) -> Iterator[bytes]:
+        group, shards = _codec.decode(pb.FollowRequest, request).group, self.shards
+        if shards is None:
+            context.abort(grpc.StatusCode.UNIMPLEMENTED, "unknown service holdfast.v1.Changes")
+        assert group and shards is not None
+        packed = _attempts.packed(tuple(it for it in range(group.shards) if it in shards))
+        # Only the last message of an update has the shards, and one without a group changes none.
+        yield _codec.encode(pb.FollowResponse(True, pb.GroupUpdate()))
+        yield _codec.encode(pb.FollowResponse(False, pb.GroupUpdate(packed)))
         # The stream ends, so the client asks again and again.
-        yield _codec.encode(pb.WatchResponse(pb.Lock(holders=holders)))
+        yield _codec.encode(pb.FollowResponse())
 
     def _name_cluster(self, request: bytes, context: Any) -> None:
         context.set_trailing_metadata([("holdfast-cluster", "1-1")])

@@ -227,11 +227,9 @@ async def test_shards_follow_the_members_until_one_fails(member: Member, hf: aio
 
     sharing = asyncio.create_task(hf.shards("g", work, count=8, member="me"))
     assert {await started.get() for _ in range(8)} == set(range(8))
-    member.members = [b"me", b"you"]
-    moving = {n for n in range(8) if holdfast.shard_owner(["me", "you"], n) == "you"}
-    assert moving
+    member.shards, moving = {0, 2, 3, 7}, {1, 4, 5, 6}
     assert {await stopped.get() for _ in moving} == moving
-    member.members = [b"me"]
+    member.shards = range(8)
     await asyncio.wait([sharing])
     assert isinstance(sharing.exception(), KeyError | ExceptionGroup)
     assert stopped.qsize() == 8 - len(moving)
@@ -249,9 +247,8 @@ async def test_many_shards_move_in_small_steps(member: Member, hf: aio.Client) -
             working.remove(shard.number)
 
     sharing = asyncio.create_task(hf.shards("g", work, count=count, member="me"))
-    for members in (["me"], ["me", "you"], ["me"]):
-        member.members = [it.encode() for it in members]
-        own = {n for n in range(count) if holdfast.shard_owner(members, n) == "me"}
+    for step in (1, 2, 1):
+        member.shards = own = set(range(0, count, step))
         while (before := working.copy()) != own:
             # A loop that only polls takes the GIL back at once, and starves the member's thread.
             time.sleep(0.001)

@@ -3,7 +3,6 @@
 import pickle
 import traceback
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -171,15 +170,3 @@ def test_errors_cross_process_boundaries() -> None:
         "gone",
         holdfast.Cause.FORKED,
     )
-
-
-def test_a_new_member_only_takes_shards() -> None:
-    before = [holdfast.shard_owner("abc", shard) for shard in range(400)]
-    after = [holdfast.shard_owner("dcba", shard) for shard in range(400)]
-    assert all(new in (old, "d") for old, new in zip(before, after, strict=True))
-    assert 70 < after.count("d") < 130
-    assert holdfast.shard_owner([], 0) is None
-    for member in "abcd":
-        owned = {shard for shard, owner in enumerate(before) if owner == member}
-        owns = partial(holdfast._groups.owns, member.encode(), {b"a", b"b", b"c"})
-        assert set(filter(owns, range(400))) == owned

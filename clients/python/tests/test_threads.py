@@ -196,6 +196,13 @@ def test_a_failing_shard_stops_the_others_first(hf: holdfast.Client) -> None:
     assert stopped == [False, False]
 
 
+def test_shards_need_members_that_assign_them(member: Member, hf: holdfast.Client) -> None:
+    member.shards = None
+    with pytest.raises(holdfast.Unsupported, match=r"0\.10\.0"):
+        hf.shards("g", count=3).run(print)
+    member.expect(pb.Leave)
+
+
 def test_a_forgotten_client_closes_but_not_under_a_guard(member: Member) -> None:
     held = holdfast.Client(member.endpoint, ttl=600).lock("a").acquire()
     held.downgrade()

@@ -33,7 +33,6 @@ from ._errors import (
     Unrecorded,
     Unsupported,
 )
-from ._groups import shard_owner
 from ._holds import Ask, Place
 from ._jobs import Contender, Leader, Queue
 from ._once import Done
@@ -100,5 +99,4 @@ __all__ = [
     "Watch",
     "aio",
     "connect",
-    "shard_owner",
 ]

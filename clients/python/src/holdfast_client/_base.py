@@ -190,6 +190,9 @@ class BaseClient(KeyJobs, Generic[L]):
     def _queue(self, name: str) -> Job[_jobs.Queue]:
         return Job(self._engine(), partial(_jobs.queue, self._engine(), to_name("name", name)))
 
+    def _members(self, group: str) -> Job[tuple[str, ...]]:
+        return Job(self._engine(), partial(_jobs.members, self._engine(), to_name("group", group)))
+
     def _connect(self) -> Job[int]:
         return Job(self._engine(), self._engine().session.attached)
 

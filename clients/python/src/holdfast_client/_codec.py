@@ -67,6 +67,15 @@ def decode_oneof(kinds: tuple[type[M], ...], data: Buffer) -> M | None:
     return next(iter(_read(_oneof_fields(key), memoryview(data), 0, len(data)).values()), None)
 
 
+def unpack(data: bytes) -> list[int]:
+    """Returns the numbers of a packed repeated field, which a message has as `bytes`."""
+    view, at, numbers = memoryview(data), 0, []
+    while at < len(view):
+        number, at = _read_varint(view, at)
+        numbers.append(number)
+    return numbers
+
+
 def _read(fields: dict[int, _Field], data: memoryview, at: int, end: int) -> dict[str, Any]:
     """Returns the fields between two offsets. That costs less than a slice for each level."""
     values: dict[str, Any] = {}

@@ -162,6 +162,10 @@ class UnknownMethod(Unavailable):
     """Internal: a proxy has no route for the call, or the member is too old for it."""
 
 
+class TooOld(UnknownMethod):
+    """Internal: a member has responded that it does not know the call."""
+
+
 class OtherCluster(NotApplied):
     """Internal: the member belongs to `cluster`, for which the call was not meant."""
 

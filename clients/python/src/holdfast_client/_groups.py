@@ -1,23 +1,22 @@
 """Groups and shards, without the waiting. All clients of Holdfast follow the same rules.
 
 A member holds `GROUP/members` as a read lock with its id as the value, and watches that name.
-A shard belongs to the id with the greatest SHA-256 of the id, a zero byte and the shard's decimal
-number. Its owner locks `GROUP/shard-N`, so differing views can delay a move but never give a
-shard two owners. The weight of a membership is its number of shards plus 1.
+A worker of shards holds `GROUP/workers` instead, with its number of shards plus 1 as the weight,
+and the cluster assigns its shards. It locks `GROUP/shard-N` for each, so differing views can delay
+a move but never give a shard two owners.
 """
 
-import hashlib
 import logging
 import os
 import socket
-from collections.abc import Collection, Iterable
 from functools import partial
 
 from . import _clock, _jobs
-from ._engine import Engine
+from . import _messages as pb
+from ._engine import Engine, Job
 from ._errors import Cause, InvalidArgument, LockLost, Unavailable
 from ._holds import SHARED, Spec, Ticket, want
-from ._settings import to_bytes, to_name, to_text
+from ._settings import to_name, to_text
 from ._steps import Role
 from ._waiting import Changes
 
@@ -30,34 +29,22 @@ RESTART_SECONDS = 1.0
 _SHARDS_PER_STEP = 128
 
 
-def shard_owner(members: Iterable[str], shard: int) -> str | None:
-    """Returns the member to which a shard belongs, or None without members."""
-    return max(members, key=lambda member: _score(to_bytes("member", member), shard), default=None)
+class _Presence:
+    """A place in a group, which is taken again after each loss, and a `view` of the group."""
 
+    view: Job[None]
 
-def _score(member: bytes, shard: int) -> bytes:
-    return hashlib.sha256(b"%s\0%d" % (member, shard)).digest()
-
-
-def owns(member: bytes, members: Collection[bytes], shard: int) -> bool:
-    """The search ends at the first greater score, which takes about ln(members) hashes."""
-    score = _score(member, shard)
-    return member in members and all(_score(other, shard) <= score for other in members)
-
-
-class Membership:
-    """A place in a group, which is taken again after each loss, and the view of the group."""
-
-    def __init__(self, engine: Engine, group: str, member: str | None, count: int = 0) -> None:
+    def __init__(
+        self, engine: Engine, group: str, member: str | None, kind: str, weight: int
+    ) -> None:
         if member is None:
             member = f"{socket.gethostname()}:{os.getpid()}:{os.urandom(4).hex()}"
         if len(value := to_name("member", member)) > _LONGEST_MEMBER_BYTES:
             raise InvalidArgument(f"member must have at most {_LONGEST_MEMBER_BYTES} bytes")
         self.group, self.member = to_text(to_name("group", group)), to_text(value)
-        self.count, self.changes = count, Changes()
-        place = want(f"{self.group}/members", SHARED, count + 1, value)
-        self.ticket = Ticket(engine, Spec((place,), role=Role.MEMBER), self.changes)
-        self.view = _jobs.Members(engine, place.name, self.changes)
+        self.changes = Changes()
+        self.place = want(f"{self.group}/{kind}", SHARED, weight, value)
+        self.ticket = Ticket(engine, Spec((self.place,), role=Role.MEMBER), self.changes)
 
     def join(self) -> None:
         self.ticket.enter()
@@ -80,6 +67,14 @@ class Membership:
         self.view.raise_error()
         if not self.ticket.is_released:
             self.ticket.raise_error()
+
+
+class Membership(_Presence):
+    view: _jobs.Members
+
+    def __init__(self, engine: Engine, group: str, member: str | None) -> None:
+        super().__init__(engine, group, member, "members", weight=1)
+        self.view = _jobs.Members(engine, self.place.name, self.changes)
 
     def is_answered(self) -> bool:
         return self.has_ended() or self.member in self.view.members
@@ -109,52 +104,45 @@ class BaseGroup:
         return self._membership.view.members
 
 
-class Sharing:
-    """The locks of one member's shards. A worker releases each ticket that `take` returns."""
+class Sharing(_Presence):
+    """The locks of one worker's shards. The caller releases each ticket that `take` returns."""
 
-    def __init__(self, membership: Membership) -> None:
-        self.membership, self._count = membership, membership.count
+    view: _jobs.Shares
+
+    def __init__(self, engine: Engine, group: str, member: str | None, count: int) -> None:
+        super().__init__(engine, group, member, "workers", weight=count + 1)
+        followed = pb.FollowedGroup(to_name("group", group), self.place.value, count)
+        self.view = _jobs.Shares(engine, followed, self.changes)
         self._hung: set[Ticket] = set()
-        self._members: tuple[str, ...] = ()
-        self._ids: set[bytes] = set()
-        self._owned: set[int] = set()
+        self._owned = self.view.shards
         #: The shards whose owner or ticket may have changed. Any thread adds to it.
         self._due: set[int] = set()
         self._waiting: dict[int, Ticket] = {}
         self.working: dict[int, Ticket] = {}
         # Hung work can block the event loop that calls `take`.
-        membership.view.on_sweep = self._leave_if_hung
+        self.view.on_sweep = self._leave_if_hung
 
     def has_news(self) -> bool:
-        return bool(self._due) or self.membership.has_news(self._members)
+        return bool(self._due) or self.has_ended() or self.view.shards is not self._owned
 
     def take(self) -> dict[int, Ticket]:
         """Follows the view, and returns the newly granted shards. Raises what ends the member.
 
         Call this after news, and at least every `RESTART_SECONDS`. News may remain afterwards.
         """
-        membership = self.membership
-        membership.check()
-        members, senior = membership.view.members, membership.view.senior
-        if senior and senior.weight - 1 != self._count:
-            raise InvalidArgument(
-                f"the member {to_text(senior.value)!r} of the group {membership.group!r} has "
-                f"{senior.weight - 1} shards, not {self._count}: stop all members to change that"
-            )
-        if members != self._members:
-            self._members, self._ids = members, {to_bytes("member", each) for each in members}
-            self._due.update(range(self._count))
+        self.check()
+        if (shards := self.view.shards) is not self._owned:
+            self._due.update(shards ^ self._owned)
+            self._owned = shards
         if all(ticket.has_left() for ticket in self._hung.copy()):
             self._hung.clear()
-            membership.rejoin()
+            self.rejoin()
         numbers = [self._due.pop() for _ in range(min(len(self._due), _SHARDS_PER_STEP))]
         return {number: ticket for number in numbers if (ticket := self._advance(number))}
 
     def _advance(self, number: int) -> Ticket | None:
         """Takes or gives up one shard, and returns its ticket if that is newly granted."""
-        membership = self.membership
-        is_own = owns(to_bytes("member", membership.member), self._ids, number)
-        (self._owned.add if is_own else self._owned.discard)(number)
+        is_own = number in self._owned
         if ticket := self.working.get(number):
             if not ticket.has_left():
                 if not is_own and not ticket.error:
@@ -172,20 +160,20 @@ class Sharing:
                 ticket.raise_error()
                 return None
         if is_own:
-            spec = Spec((want(f"{membership.group}/shard-{number}"),), role=Role.SHARD)
+            spec = Spec((want(f"{self.group}/shard-{number}"),), role=Role.SHARD)
             # With shared changes, the news of each shard would wake the work of all others.
-            ticket = self._waiting[number] = Ticket(membership.view.engine, spec)
+            ticket = self._waiting[number] = Ticket(self.view.engine, spec)
             ticket.changes.listeners.add(partial(self._note_news, number))
             ticket.enter()
         return None
 
     def _note_news(self, number: int) -> None:
         self._due.add(number)
-        self.membership.changes.notify()
+        self.changes.notify()
 
     def _leave_if_hung(self) -> None:
         """Work that outlasts its lock keeps this member from its shard, so others must take it."""
-        engine = self.membership.view.engine
+        engine = self.view.engine
         overdue = _clock.now() - max(engine.grace(), RESTART_SECONDS)
         for number, ticket in self.working.copy().items():
             if number not in self._owned or ticket in self._hung or ticket.has_left():
@@ -195,8 +183,8 @@ class Sharing:
                 has_moved and ticket.lease == engine.session.lease
             ):
                 self._hung.add(ticket)
-                self.membership.ticket.release()
-                name = f"{self.membership.group}/shard-{number}"
+                self.ticket.release()
+                name = f"{self.group}/shard-{number}"
                 text = f"the work of {name!r} outlasts its lock: leaving the group until it returns"
                 engine.events.emit(logging.ERROR, "hung", text, lock=name)
 
@@ -206,4 +194,4 @@ class Sharing:
             ticket.end(Cause.MOVED)
         for ticket in self._waiting.values():
             ticket.release()
-        self.membership.leave()
+        self.leave()

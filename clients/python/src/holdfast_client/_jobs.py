@@ -1,12 +1,15 @@
-"""What a client can see of locks without joining them: queues, leaders and members."""
+"""What a client can see of locks without joining them: queues, leaders, members and shards."""
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from . import _codec, _lookups
+from . import _errors as errors
 from . import _messages as pb
 from ._engine import Engine, Job
+from ._search import MOST_PROXIED_ATTEMPTS
 from ._settings import to_text
 from ._waiting import Changes
 
@@ -53,7 +56,18 @@ async def queue(engine: Engine, name: bytes) -> Queue:
     return Queue(contenders(holders), contenders(lock.waiters), lock.holding, lock.waiting)
 
 
-def member_ids(holders: Iterable[pb.Place | Contender]) -> tuple[str, ...]:
+async def members(engine: Engine, group: bytes) -> tuple[str, ...]:
+    async def holders(name: bytes) -> tuple[pb.Place, ...]:
+        return _lookups.holders(await _lookups.read_lock(engine.calls, group + name))
+
+    found = await holders(b"/members")
+    # The user of a group without shards needs no right to this name.
+    with suppress(errors.PermissionDenied):
+        found += await holders(b"/workers")
+    return _member_ids(found)
+
+
+def _member_ids(holders: Iterable[pb.Place]) -> tuple[str, ...]:
     return tuple(map(to_text, sorted({place.value for place in holders if place.value})))
 
 
@@ -104,13 +118,7 @@ class Members(Job[None]):
     def __init__(self, engine: Engine, name: bytes, changes: Changes) -> None:
         super().__init__(engine, lambda: engine.calls.for_ever(self._follow), changes)
         self.members: tuple[str, ...] = ()
-        #: The oldest member that has announced its number of shards.
-        self.senior: pb.Place | None = None
-        self.on_sweep: Callable[[], None] = lambda: None
         self._name = name
-
-    def sweep(self) -> None:
-        self.on_sweep()
 
     async def _follow(self) -> None:
         holders: dict[bytes, pb.Place] = {}
@@ -125,10 +133,53 @@ class Members(Job[None]):
                 holders.pop(place.key, None)
             for place in answer.lock.holders if answer.lock else answer.joined:
                 holders[place.key] = place
-            sharers = (place for place in holders.values() if place.weight > 1)
-            self.senior = min(sharers, key=lambda place: place.token, default=None)
-            self.members = member_ids(holders.values())
+            self.members = _member_ids(holders.values())
             self.changes.notify()
 
         request = pb.WatchRequest(self._name, accept_changes=True)
         await self.engine.calls.stream("/holdfast.v1.Locks/Watch", request, receive)
+
+
+class Shares(Job[None]):
+    """Follows the `shards` that the cluster assigns to one worker. An outage leaves them."""
+
+    is_endless = True
+
+    def __init__(self, engine: Engine, group: pb.FollowedGroup, changes: Changes) -> None:
+        super().__init__(engine, lambda: engine.calls.for_ever(self._follow), changes)
+        self.shards: frozenset[int] = frozenset()
+        self.on_sweep: Callable[[], None] = lambda: None
+        self._request = pb.FollowRequest(group)
+        #: Whether any member has known the call, and the failures since the first that has not.
+        self._is_known, self._failures = False, 0
+
+    def sweep(self) -> None:
+        self.on_sweep()
+
+    async def _follow(self) -> None:
+        has_group = False
+
+        async def receive(data: _codec.Buffer) -> None:
+            nonlocal has_group
+            answer, self._is_known = _codec.decode(pb.FollowResponse, data), True
+            has_group = has_group or answer.group is not None
+            if has_group and not answer.more:
+                has_group = False
+                self.shards = frozenset(_codec.unpack((answer.group or pb.GroupUpdate()).shards))
+                self.changes.notify()
+
+        try:
+            await self.engine.calls.stream("/holdfast.v1.Changes/Follow", self._request, receive)
+        except errors.Unavailable as error:
+            self._refuse_old_members(error)
+            raise
+
+    def _refuse_old_members(self, error: errors.Unavailable) -> None:
+        """Raises if all members that respond are too old. Each address gets at least two turns."""
+        if isinstance(error, errors.TooOld) or self._failures:
+            self._failures += 1
+        if isinstance(error, errors.NoLeader | errors.Overloaded | errors.TokenRefused):
+            self._failures = 0
+        limit = max(2 * self.engine.calls.route.count_addresses(), MOST_PROXIED_ATTEMPTS)
+        if self._failures >= limit and not self._is_known:
+            raise errors.Unsupported("shards need members of 0.10.0 or later: upgrade all members")

@@ -234,6 +234,29 @@ class ObserveResponse(Struct):
     vacant: Annotated[Empty | None, 4] = None
 
 
+# From proto/holdfast/v1/changes.proto.
+
+
+class FollowedGroup(Struct):
+    name: Annotated[bytes, 1] = b""
+    member: Annotated[bytes, 2] = b""
+    shards: Annotated[int, 3] = 0
+
+
+class FollowRequest(Struct):
+    group: Annotated[FollowedGroup | None, 3] = None
+
+
+class GroupUpdate(Struct):
+    #: For `_codec.unpack`.
+    shards: Annotated[bytes, 3] = b""
+
+
+class FollowResponse(Struct):
+    more: Annotated[bool, 3] = False
+    group: Annotated[GroupUpdate | None, 7] = None
+
+
 # From proto/holdfast/v1/losses.proto.
 
 

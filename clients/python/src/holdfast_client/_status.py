@@ -93,6 +93,8 @@ def error(metadata: Mapping[str, str], has_member: bool = False) -> HoldfastErro
             return errors.Unsupported(
                 "a member is too old to run jobs once for this client: upgrade all members"
             )
+        if has_member and text.startswith(("unknown method ", "unknown service ")):
+            return errors.TooOld(text)
         if has_member:
             return errors.UnknownMethod(f"a proxy has no route to a member: {text}")
         return errors.Unsupported(

@@ -391,8 +391,7 @@ class Shards(_Cancellable):
         Work that returns earlier, or fails with or from `Unavailable`, runs again after a second.
         Any other exception stops all shards, and is raised here once all work has returned.
         """
-        membership = Membership(self._client._engine(), self._group, self._member, self._count)
-        sharing = Sharing(membership)
+        sharing = Sharing(self._client._engine(), self._group, self._member, self._count)
         workers: dict[int, threading.Thread] = {}
         failures: list[BaseException] = []
 
@@ -406,13 +405,13 @@ class Shards(_Cancellable):
                     shard.sleep(RESTART_SECONDS)
             except BaseException as error:
                 failures.append(error)
-                membership.view.resolve(Cancelled("the work of a shard has failed"))
+                sharing.view.resolve(Cancelled("the work of a shard has failed"))
 
         try:
-            self._track(membership.view)
-            membership.join()
+            self._track(sharing.view)
+            sharing.join()
             while True:
-                block(membership.changes, sharing.has_news, RESTART_SECONDS)
+                block(sharing.changes, sharing.has_news, RESTART_SECONDS)
                 for number, ticket in sharing.take().items():
                     name = f"{self._group}/shard-{number}"
                     workers[number] = threading.Thread(None, serve, name, (number, ticket))
@@ -422,7 +421,7 @@ class Shards(_Cancellable):
                         text = f"cannot start the work of {name!r} yet: {error}"
                         ticket.engine.events.emit(logging.WARNING, "no_thread", text, lock=name)
                         ticket.release()
-                        block(membership.changes, membership.has_ended, RESTART_SECONDS)
+                        block(sharing.changes, sharing.has_ended, RESTART_SECONDS)
         except Cancelled:
             pass
         finally:
@@ -485,8 +484,8 @@ class Client(BaseClient[Lock], _Keys):
         return _run(self._queue(name))
 
     def members(self, group: str) -> tuple[str, ...]:
-        """Returns the sorted ids of a group's members, without joining it."""
-        return _jobs.member_ids(self.queue(f"{group}/members").holders)
+        """Returns the sorted ids of a group's members and workers, without joining it."""
+        return _run(self._members(group))
 
     def current(self) -> Held:
         """Returns a guard of the innermost block or decorated function around the caller."""
@@ -596,8 +595,8 @@ class Client(BaseClient[Lock], _Keys):
     def group(self, name: str, *, member: str | None = None) -> Iterator[Group]:
         """Joins a group for a `with` block, and joins again after each loss of the session.
 
-        `member` is the id that others see, of 1 to 1,024 bytes. The default is unique. A member
-        is given shards, so use `members` to look at a group that has them.
+        `member` is the id that others see, of 1 to 1,024 bytes. The default is unique. The
+        workers of `shards` are a group apart, which only `members` shows.
         """
         membership = Membership(self._engine(), name, member)
         try:
@@ -613,8 +612,9 @@ class Client(BaseClient[Lock], _Keys):
 
             hf.shards("indexers", count=16).run(index)
 
-        A shard has one owner at a time, and few move when a member comes or goes. All members must
-        pass the same `count`. With a stable `member`, a restarted process gets its shards.
+        A shard has one owner at a time. The shares differ by at most one, and few shards move when
+        a member comes or goes. All must pass the same `count`, and each its own id, by default a
+        unique one. Raises `Unsupported` if the cluster is older than 0.10.0.
         """
         return Shards(self, group, whole("count", count, MOST_SHARDS), member)
 

@@ -398,8 +398,8 @@ class Client(BaseClient[Lock], _Keys):
         return await _run(self._queue(name))
 
     async def members(self, group: str) -> tuple[str, ...]:
-        """Returns the sorted ids of a group's members, without joining it."""
-        return _jobs.member_ids((await self.queue(f"{group}/members")).holders)
+        """Returns the sorted ids of a group's members and workers, without joining it."""
+        return await _run(self._members(group))
 
     def current(self) -> Held:
         """Returns a guard of the innermost block or decorated function around the caller."""
@@ -513,8 +513,8 @@ class Client(BaseClient[Lock], _Keys):
     async def group(self, name: str, *, member: str | None = None) -> AsyncIterator[Group]:
         """Joins a group for an `async with` block, and joins again after each loss of the session.
 
-        `member` is the id that others see, of 1 to 1,024 bytes. The default is unique. A member
-        is given shards, so use `members` to look at a group that has them.
+        `member` is the id that others see, of 1 to 1,024 bytes. The default is unique. The
+        workers of `shards` are a group apart, which only `members` shows.
         """
         membership = Membership(self._engine(), name, member)
         try:
@@ -539,11 +539,11 @@ class Client(BaseClient[Lock], _Keys):
         moves. Work that returns earlier, or fails with or from `Unavailable`, runs again after a
         second. Any other exception stops all shards, and is raised here; several are a group.
 
-        A shard has one owner at a time, and few move when a member comes or goes. All members must
-        pass the same `count`. With a stable `member`, a restarted process gets its shards.
+        A shard has one owner at a time. The shares differ by at most one, and few shards move when
+        a member comes or goes. All must pass the same `count`, and each its own id, by default a
+        unique one. Raises `Unsupported` if the cluster is older than 0.10.0.
         """
-        membership = Membership(self._engine(), group, member, whole("count", count, MOST_SHARDS))
-        sharing = Sharing(membership)
+        sharing = Sharing(self._engine(), group, member, whole("count", count, MOST_SHARDS))
 
         async def work_and_pause(shard: Shard) -> None:
             await work(shard)
@@ -551,10 +551,10 @@ class Client(BaseClient[Lock], _Keys):
 
         try:
             async with asyncio.TaskGroup() as workers:
-                membership.join()
+                sharing.join()
                 while True:
                     await asyncio.sleep(0)
-                    await _wait(membership.changes, sharing.has_news, RESTART_SECONDS)
+                    await _wait(sharing.changes, sharing.has_news, RESTART_SECONDS)
                     for number, ticket in sharing.take().items():
                         shard = Shard(ticket, self)
                         shard.number = number
