@@ -10,7 +10,7 @@ import pytest
 from conftest import PATIENCE, Member
 
 import holdfast_client as holdfast
-from holdfast_client import _dial
+from holdfast_client import _dial, _machine
 from holdfast_client import _messages as pb
 from holdfast_client._errors import NotApplied
 from holdfast_client._loop import Loop, Task
@@ -59,4 +59,7 @@ def test_a_member_that_hangs_gets_one_of_the_attempts_for_its_name(
         monkeypatch.setattr(_dial.Dialer, "dial", hang_or_refuse)
         member.send(pb.Refused(reason=pb.Reason.NO_LEADER))
         targets = [dialed.get(timeout=PATIENCE)[1] for _ in range(9)]
+        monkeypatch.setattr(_machine, "CLOSE_SECONDS", 0)
+        with pytest.raises(holdfast.Unavailable):
+            hf.close()
     assert targets.count(addresses[0]) == 1
