@@ -139,6 +139,7 @@ impl Run {
         self.spawn_client(sim, "kv", workloads::kv);
         for n in 0..THIN_CANDIDATES {
             self.spawn_client(sim, &format!("thin{n}"), workloads::thin_candidates);
+            self.spawn_client(sim, &format!("channel{n}"), workloads::channel_holders);
         }
         for n in 0..CALLERS_PER_JOB * workloads::JOBS.len() {
             let work = move |client| workloads::job_callers(client, n / CALLERS_PER_JOB);
@@ -164,6 +165,7 @@ impl Run {
             thin.fenced_writes,
             thin.lost_answers,
             thin.late_copies,
+            thin.channel_grants,
         ];
         if counts.contains(&0) {
             return Err(format!("the run proved nothing: {thin:?}"));

@@ -33,6 +33,8 @@ pub use membership::{change_members, list_members};
 pub use poll::{POLL_WAIT, Polls, pollers};
 pub use recipe::recipes;
 pub use session::{remove_by_force, sessions};
-pub use thin::{JOBS, THIN_PREFIX, Thin, job_callers, library_caller, thin_candidates};
+pub use thin::{
+    JOBS, THIN_PREFIX, Thin, channel_holders, job_callers, library_caller, thin_candidates,
+};
 pub use watch::watchers;
 pub use witness::{history_of, witness};

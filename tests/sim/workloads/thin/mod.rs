@@ -1,9 +1,11 @@
-//! Thin clients of `/v1/locks`: [`candidates`] that renew their holds together, and callers of [`jobs`] with `once`.
+//! Thin clients of `/v1/locks`: [`candidates`] that renew their holds together, and callers of [`jobs`] with `once`. Also holders
+//! with a session over [`channels`].
 //!
 //! Beside the faults of the cluster, any answer may be lost, and a copy of any request may arrive seconds later at
 //! another member.
 
 mod candidates;
+mod channels;
 mod jobs;
 mod library;
 
@@ -18,6 +20,7 @@ use super::poll::{Answer, post};
 use crate::client::{Client, now};
 
 pub use candidates::thin_candidates;
+pub use channels::channel_holders;
 pub use jobs::{JOBS, job_callers};
 pub use library::library_caller;
 
@@ -40,6 +43,7 @@ pub struct Thin {
     pub fenced_writes: usize,
     pub lost_answers: usize,
     pub late_copies: usize,
+    pub channel_grants: usize,
 }
 
 /// A lock on which a client relies.
