@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 
 use self::roster::Roster;
 pub use self::roster::{Senior, Update};
@@ -101,20 +102,33 @@ impl Follower {
     pub async fn next(&mut self) -> Result<Update, Failure> {
         loop {
             let revision = self.next_change().await?;
-            let mut roster = self.roster.lock().await;
-            roster.catch_up(&self.node, &self.queues, revision).await?;
-            let share_bytes = roster.size_bytes().div_ceil(Arc::strong_count(&self.roster) - 1);
-            match share_bytes.checked_sub(self.charge.bytes()) {
-                Some(more @ 1..) if self.version.is_none() => {
-                    self.charge.grow_lasting(more).ok_or(Failure::TooManyRequests)?;
-                }
-                _ => self.charge.resize(share_bytes),
+            let (update, size_bytes) = self.read_roster(revision).await?;
+            let followers = locked(&self.groups.0).get(&self.queues).map_or(1, |(_, count)| *count);
+            let share_bytes = size_bytes.div_ceil(followers);
+            if self.version.is_none() {
+                self.charge.grow_lasting(share_bytes).ok_or(Failure::TooManyRequests)?;
+            } else {
+                self.charge.resize(share_bytes);
             }
-            let known = self.version.replace(roster.version());
-            if known != self.version {
-                return Ok(roster.update_since(known, &self.id));
+            if self.version.replace(update.version) != Some(update.version) {
+                return Ok(update);
             }
         }
+    }
+
+    /// Also returns the size of the roster. A task does this, because a client that stops reading also stops its call, which must
+    /// not have the roster then, nor wait for it ahead of others.
+    async fn read_roster(&self, revision: i64) -> Result<(Update, usize), Failure> {
+        let (node, roster, queues) = (self.node.clone(), self.roster.clone(), self.queues.clone());
+        let (known, id) = (self.version, self.id.clone());
+        let (task, read) = async move {
+            let mut roster = roster.lock().await;
+            roster.catch_up(&node, &queues, revision).await?;
+            Ok((roster.update_since(known, &id), roster.size_bytes()))
+        }
+        .remote_handle();
+        self.node.replica.spawn(task);
+        read.await
     }
 
     /// The next revision at which the queues may have changed.

@@ -45,6 +45,7 @@ pub struct Senior {
 
 /// What a follower lacks.
 pub struct Update {
+    pub(super) version: u64,
     pub revision: i64,
     /// Whether `joined` has all members.
     pub is_whole: bool,
@@ -63,10 +64,6 @@ struct Holder {
 }
 
 impl Roster {
-    pub fn version(&self) -> u64 {
-        self.version
-    }
-
     pub fn size_bytes(&self) -> usize {
         self.size_bytes
     }
@@ -121,7 +118,8 @@ impl Roster {
         };
         let (shards, senior) =
             (self.members.get(id).cloned().unwrap_or_default(), self.senior.clone());
-        Update { revision: self.revision, is_whole: known.is_none(), joined, left, shards, senior }
+        let Roster { version, revision, .. } = *self;
+        Update { version, revision, is_whole: known.is_none(), joined, left, shards, senior }
     }
 
     /// The ids that have joined, and those that have left. One that has done both is in neither list.
