@@ -268,7 +268,8 @@ async fn serve_connection<S, T, B>(
         let reads_own_state = request_head::reads_own_state(request.uri().path());
         let mut local_call =
             local_calls.as_ref().filter(|_| reads_own_state).map(LocalCalls::enter);
-        let timeout = grpc_timeout(request.headers());
+        // The gateway keeps its own deadline. This refusal has the status 200, which a script would take for a success.
+        let timeout = grpc_timeout(request.headers()).filter(|_| is_grpc);
         let mut response = services
             .clone()
             .call(request.map(|body| Body::new(MeteredRequest::new(body, backlog.clone()))));

@@ -1,7 +1,5 @@
 //! Converts a JSON request into the corresponding gRPC call.
 
-use std::time::Duration;
-
 use axum::body::Body;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -28,10 +26,6 @@ const METADATA: &str = "grpc-metadata-";
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// The gateway times out this much before the client's deadline, because the transport's own timer would send a
-/// gRPC response.
-const DEADLINE_MARGIN: Duration = Duration::from_millis(5);
-
 /// The size of a message's prefix: the compression flag, which is not set, and the length.
 const PREFIX_BYTES: usize = 5;
 
@@ -43,7 +37,7 @@ const PREFIX_BYTES: usize = 5;
 pub fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
     let Some(text) = headers.get(&TIMEOUT) else { return Ok(None) };
     let timeout = timeout(text.as_bytes()).ok_or_else(|| status::malformed_timeout(text))?;
-    Ok(Instant::now().checked_add(timeout.saturating_sub(DEADLINE_MARGIN)))
+    Ok(Instant::now().checked_add(timeout))
 }
 
 /// Converts `request` into a call of `method`. For a streaming method, further messages follow while the body
