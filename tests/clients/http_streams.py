@@ -41,12 +41,21 @@ class Call:
     """A call of holdfast.v1, whose response has one object or a line for each."""
 
     def __init__(
-        self, url: str, method: str, body: Any, token: str = "", tls: SSLContext | None = None
+        self,
+        url: str,
+        method: str,
+        body: Any,
+        token: str = "",
+        tls: SSLContext | None = None,
+        **metadata: str,
     ) -> None:
         connect = partial(HTTPSConnection, context=tls) if tls else HTTPConnection
         self._connection = connect(url.rpartition("://")[2], timeout=PATIENCE.get())
         self._path = f"/holdfast.v1.{method}"
         headers = {"Content-Type": JSON} | ({"Authorization": token} if token else {})
+        headers |= {
+            f"grpc-metadata-holdfast-{key.replace('_', '-')}": it for key, it in metadata.items()
+        }
         self._connection.request("POST", self._path, json.dumps(body).encode(), headers)
         self._response = self._connection.getresponse()
         self.status = self._response.status

@@ -99,6 +99,23 @@ def test_a_session_continues_at_another_member(cluster: Cluster) -> None:
     assert again.expect("granted")["id"] == "2"
 
 
+def test_a_listener_can_ask_for_the_default_ttl_heartbeats_and_moves() -> None:
+    with Cluster("--holdfast-default-session-ttl=60s") as cluster:
+        metadata: dict[str, Any] = {"default_ttl": "1", "heartbeat": "true", "can_move": "1"}
+        call = Call(cluster.endpoints[0], "Channels/Listen", {"open": {}}, **metadata)
+        first = call.result()
+        assert first["responses"][0]["attached"]["ttl_seconds"] == "60"
+        enters = [{"enter": {"id": it, "wants": [want("a")]}} for it in (1, 2)]
+        for body in ({"commands": enters}, {"probe": True}):
+            cluster.post("/holdfast.v1.Channels/Send", {"channel": first["channel"]} | body, 1)
+        while {} not in call.result()["responses"]:
+            pass
+        cluster.do("stop", member=0)
+        while not any("move" in it for it in call.result()["responses"]):
+            pass
+        assert call.error()["code"] == 14
+
+
 @pytest.mark.parametrize("is_secure", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_sessions_and_followers_work_through_a_proxy(
