@@ -25,10 +25,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster import DEFAULT_TIMEOUTS, MEMBERS
-from drivers import CLIENTS, PROGRAM, ROOT, RUST_PROGRAMS, TARGET, environment
+from drivers import CLIENTS, COMMANDS, PROGRAM, ROOT, RUST_PROGRAMS, TARGET, environment
 from inbox import PATIENCE, eventually
 from increments import Fault, Increment, late, miscounts, waits
-from nemesis import Nemesis, NoEffectError
+from nemesis import KINDS, Nemesis, NoEffectError
 from partitions import Members, has_socket
 
 SOURCES = Path(__file__).parent / "counters"
@@ -142,22 +142,24 @@ def connected_to(address: str, programs: Sequence[Program]) -> set[str]:
     return {it.kind for it in programs if any(has_socket(it.process.pid, n) for n in inodes)}
 
 
-def strike(members: Members, programs: list[Program], count: int, seed: int) -> list[Fault]:
+def strike(members: Members, programs: list[Program], options: argparse.Namespace) -> list[Fault]:
     def outlast() -> None:
         moment = now_ms()
         eventually("all programs go on", lambda: all(it.has_passed(moment) for it in programs))
 
-    nemesis, choices, faults = Nemesis(members, outlast), random.Random(seed), list[Fault]()
+    nemesis, choices, faults = Nemesis(members, outlast), random.Random(options.seed), list[Fault]()
     # Each kind strikes a leader and a follower before any repeats.
-    plan = list(itertools.product(nemesis.faults, (True, False)))
+    plan = list(itertools.product(options.kinds, (True, False)))
     rounds = (choices.sample(plan, len(plan)) for _ in itertools.count())
     outlast()
-    for kind, is_at_leader in itertools.islice(itertools.chain.from_iterable(rounds), count):
+    for kind, is_at_leader in itertools.islice(
+        itertools.chain.from_iterable(rounds), options.faults
+    ):
         member = (members.leader() + (0 if is_at_leader else choices.choice([1, 2]))) % MEMBERS
         struck = connected_to(members.addresses[member], programs)
         time.sleep(choices.uniform(0, 0.1))
         began = now_ms()
-        nemesis.faults[kind](member)
+        nemesis.inject(kind, member)
         members.await_all()
         outlast()
         faults.append(Fault(kind, is_at_leader, began, now_ms(), struck))
@@ -203,15 +205,15 @@ def print_waits(programs: Sequence[Program], faults: Sequence[Fault]) -> None:
     line("faults while connected", [sum(it.kind in f.struck for f in faults) for it in programs])
 
 
-def run(folder: Path, count: int, seed: int, excuses: bool) -> int:
-    commands = {kind: build(kind, folder) for kind in (*CLIENTS, "command")}
+def run(folder: Path, options: argparse.Namespace) -> int:
+    commands = {kind: build(kind, folder) for kind in options.programs}
     began, cpu_before = time.monotonic(), foreign_cpu_seconds()
     with (folder / "members.log").open("w") as log, Members(folder, log) as members:
         for member in range(MEMBERS):
             members.start(member)
         members.await_all()
         programs = [Program(*it, members, folder / f"{it[0]}.log") for it in commands.items()]
-        faults = strike(members, programs, count, seed)
+        faults = strike(members, programs, options)
         for program in programs:
             program.stop()
         errors = [failure for it in programs if (failure := it.failure())]
@@ -227,7 +229,7 @@ def run(folder: Path, count: int, seed: int, excuses: bool) -> int:
         print(f"{rule}: {f'{len(breaches)} violations' if breaches else 'holds'}")
         print("".join(f"  {it}\n" for it in breaches[:20]), end="")
     print(f"other programs have used {foreign_cores:.1f} cores")
-    if not wrong and excuses and is_busy and (errors or long):
+    if not wrong and options.excuse_busy_machine and is_busy and (errors or long):
         print("left out: the timeouts and waits of the counters, because the machine was busy")
         return PASSED
     if wrong or errors:
@@ -242,6 +244,10 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--faults", type=int, default=10, help="10 has each kind at each role")
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="of faults")
+    parser.add_argument(
+        "--programs", nargs="+", choices=[*COMMANDS, "command"], default=[*CLIENTS, "command"]
+    )
     parser.add_argument("--seed", type=int, default=random.randrange(2**32))
     parser.add_argument(
         "--excuse-busy-machine", action="store_true", help="on a busy one, judge only the counts"
@@ -252,7 +258,7 @@ def main() -> int:
     folder = Path(tempfile.mkdtemp(prefix="counters-"))
     print(f"seed {options.seed}; the logs are in {folder}, which stays unless all is well")
     try:
-        code = run(folder, options.faults, options.seed, options.excuse_busy_machine)
+        code = run(folder, options)
     except NoEffectError as error:
         print(f"invalid: {error}")
         return INVALID

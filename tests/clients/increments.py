@@ -91,5 +91,7 @@ def late(all_waits: Iterable[Wait], faults: Sequence[Fault]) -> Iterator[str]:
     for wait in (it for it in all_waits if it.ms > KILL_BOUND_MS):
         met = [it for it in faults if it.overlaps(wait)]
         if wait.ms > (KILL_BOUND_MS if {it.kind for it in met} == {"kill"} else BOUND_MS):
-            causes = [f"fault {faults.index(it) + 1} ({it.kind})" for it in met] or ["no fault"]
-            yield f"{wait.program} has waited {wait.ms} ms for a {wait.call}: {', '.join(causes)}"
+            when = "outside any fault"
+            if met:
+                when = f"from {wait.began - met[0].began} ms of fault {faults.index(met[0]) + 1}"
+            yield f"{wait.program} has waited {wait.ms} ms for a {wait.call}, {when}"

@@ -12,6 +12,7 @@ from drivers import PROGRAM, environment
 from inbox import eventually
 from partitions import Members
 
+KINDS = ("kill", "freeze", "freezes", "cut", "replace")
 FREEZES = 3
 # Seconds. The member serves for so long between two freezes, which may win clients back.
 THAW = 0.3
@@ -31,13 +32,10 @@ class Nemesis:
 
     def __init__(self, members: Members, outlast: Callable[[], None]) -> None:
         self._members, self._outlast = members, outlast
-        self.faults: dict[str, Callable[[int], None]] = {
-            "kill": self._kill,
-            "freeze": self._freeze,
-            "freezes": self._freeze_repeatedly,
-            "cut": self._cut_off,
-            "replace": self._replace,
-        }
+
+    def inject(self, kind: str, member: int) -> None:
+        faults = (self._kill, self._freeze, self._freeze_repeatedly, self._cut_off, self._replace)
+        dict(zip(KINDS, faults, strict=True))[kind](member)
 
     def _kill(self, member: int) -> None:
         self._stay_without(member)
