@@ -1,6 +1,6 @@
 //! `del` without `--force`: deletes a range at one revision, unless it has locks or records of jobs.
 //!
-//! The cluster checks that. Below cluster version 6, and on etcd, the command does, and then deletes only if the range is unchanged.
+//! The cluster checks that. On etcd, the command does, and then deletes only if the range is unchanged.
 
 use holdfast_common::once::job_of;
 
@@ -30,7 +30,7 @@ pub(super) async fn delete(
     }
     match caller.write("/holdfast.v1.Keys/DeleteRange", request.clone(), fences).await {
         Err(error) if error.is(Cause::NotOnlyData) => Err(refusal()),
-        Err(error) if error.is(Cause::Unimplemented) || error.is(Cause::ClusterVersion) => {
+        Err(error) if error.is(Cause::Unimplemented) => {
             delete_if_unchanged(caller, request, fences).await
         }
         answer => answer,

@@ -29,15 +29,13 @@ pub enum Cause {
     FutureRevision,
     /// The request has too many bytes or operations.
     TooLarge,
-    /// The cluster's version is too low for the call.
-    ClusterVersion,
     /// The range of a delete has locks or records of jobs.
     NotOnlyData,
     /// Another refusal that etcd sends with the code UNKNOWN, which otherwise leaves the outcome open.
     OtherRefusal,
 }
 
-const TEXT_ENDINGS: [(&str, Cause); 16] = [
+const TEXT_ENDINGS: [(&str, Cause); 15] = [
     (NO_USER, Cause::LoginRequired),
     ("invalid user ID or password", Cause::WrongPassword),
     ("password was given for no password user", Cause::WrongPassword),
@@ -52,7 +50,6 @@ const TEXT_ENDINGS: [(&str, Cause); 16] = [
     ("future revision", Cause::FutureRevision),
     ("too many operations in txn request", Cause::TooLarge),
     ("request is too large", Cause::TooLarge),
-    ("and check `holdfast version`", Cause::ClusterVersion),
     ("which `holdfast del --spare-locks` keeps", Cause::NotOnlyData),
 ];
 

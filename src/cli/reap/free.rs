@@ -11,8 +11,8 @@ use tonic::Code;
 
 use super::Options;
 use super::folder::{Doubt, Ended, Folder};
+use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
-use crate::cli::client::{Cause, ClientError};
 use crate::cli::cluster::ClusterOptions;
 use crate::cli::notice;
 use holdfast_base::types::LeaseId;
@@ -85,10 +85,7 @@ fn unreadable(folder: &Folder, error: &std::io::Error) -> String {
 /// Warns of wrong settings now, and not only after a crash.
 pub async fn check(cluster: &ClusterOptions) {
     if let Err(error) = async { end(&mut cluster.open()?, LeaseId::NONE).await }.await {
-        notice::print(format_args!(
-            "warning: reap cannot free locks at the moment: {}",
-            explain(&error)
-        ));
+        notice::print(format_args!("warning: reap cannot free locks at the moment: {error}"));
     }
 }
 
@@ -120,7 +117,7 @@ pub async fn end_leases(folder: &Folder, cluster: &ClusterOptions) -> Result<(),
     match timeout(delay.saturating_add(limit), calls).await {
         Ok(Ok(0)) => notice::print("the leases of a program that has ended are already gone"),
         Ok(Ok(_)) => notice::print("freed the locks of a program that has ended"),
-        Ok(Err(error)) => return Err(failed(explain(&error))),
+        Ok(Err(error)) => return Err(failed(error.to_string())),
         Err(_) => return Err(failed(format!("the cluster did not respond within {limit:?}"))),
     }
     Ok(())
@@ -154,15 +151,5 @@ async fn end(endpoints: &mut Endpoints, LeaseId(lease): LeaseId) -> Result<bool,
     {
         Err(ClientError::Refused(status)) if status.code() == Code::NotFound => Ok(false),
         answer => answer.map(|_| true),
-    }
-}
-
-fn explain(error: &ClientError) -> String {
-    match error.cause() {
-        Some(Cause::Unimplemented | Cause::ClusterVersion) => {
-            "the cluster's upgrade to this release is not complete: see `holdfast version`"
-                .to_owned()
-        }
-        _ => error.to_string(),
     }
 }
