@@ -8,13 +8,14 @@ use std::error::Error;
 use protox::prost_reflect::{DescriptorPool, MessageDescriptor};
 
 const PROTO: &str = "../../proto";
-const FILES: [&str; 8] = [
+const FILES: [&str; 9] = [
     "etcd/auth.proto",
     "etcd/kv.proto",
     "etcd/lease.proto",
     "etcd/watch.proto",
     "holdfast/v1/elections.proto",
     "holdfast/v1/jobs.proto",
+    "holdfast/v1/keys.proto",
     "holdfast/v1/locks.proto",
     "holdfast/v1/losses.proto",
 ];
@@ -26,8 +27,8 @@ const METHODS: [&str; 12] = [
     "etcdserverpb.Lease.LeaseRevoke",
     "etcdserverpb.Watch.Watch",
     "holdfast.v1.Elections.Observe",
-    "holdfast.v1.Elections.Proclaim",
     "holdfast.v1.Jobs.Begin",
+    "holdfast.v1.Keys.OpenWriter",
     "holdfast.v1.Locks.Get",
     "holdfast.v1.Locks.Session",
     "holdfast.v1.Locks.Watch",

@@ -13,13 +13,13 @@ use super::notice;
 use crate::cli::client::endpoints::{CALL_TIMEOUT, Endpoints};
 use crate::cli::client::{ClientError, RETRY_PAUSE};
 
-/// The pause between two probes of the member that has the call.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two checks of the member that has the call.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter outage, such as an election, is not reported.
 pub const REPORT_AFTER: Duration = Duration::from_secs(3);
 
-/// Waits for `call`, which is at the current endpoint. Returns `None` if that has failed two probes first and
-/// `endpoints` has switched to a healthy one, which takes at most about 5 s.
+/// Waits for `call`, which is at the current endpoint. Returns `None` if that has stalled first and `endpoints` has
+/// switched to a healthy one, which takes about 2 s.
 ///
 /// # Errors
 ///
@@ -38,22 +38,15 @@ pub async fn beside<T>(
 async fn switch_from_failed(endpoints: &mut Endpoints) -> Result<(), ClientError> {
     let mut outage = Outage::new();
     loop {
-        sleep(PROBE_INTERVAL).await;
-        if endpoints.probe().await.is_ok() {
-            outage.end();
-            continue;
-        }
-        let mut switched = endpoints.clone();
-        if !switched.switch_to_healthy().await {
-            if outage.since.elapsed() >= endpoints.time_limit() {
-                return Err(switched.unreachable_error().await);
-            }
-            outage.report(&switched, REPORT_AFTER).await;
-            continue;
-        }
+        sleep(CHECK_INTERVAL).await;
+        let probed = endpoints.clone();
+        let has_switched = tokio::select! {
+            biased;
+            has_switched = endpoints.leave_if_stalled() => has_switched,
+            error = outage.follow(probed) => return Err(error),
+        };
         outage.end();
-        if endpoints.probe().await.is_err() {
-            *endpoints = switched;
+        if has_switched {
             return Ok(());
         }
     }
@@ -141,6 +134,21 @@ impl Outage {
     fn end(&mut self) {
         if std::mem::replace(self, Outage::new()).is_reported {
             notice::print("the cluster is reachable again");
+        }
+    }
+
+    /// Runs beside a check, which gives no reasons. Returns when no endpoint was healthy for their time limit.
+    async fn follow(&mut self, mut endpoints: Endpoints) -> ClientError {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if endpoints.switch_to_healthy().await {
+                self.end();
+                continue;
+            }
+            if self.since.elapsed() >= endpoints.time_limit() {
+                return endpoints.unreachable_error().await;
+            }
+            self.report(&endpoints, REPORT_AFTER).await;
         }
     }
 

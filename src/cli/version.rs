@@ -9,7 +9,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use futures::StreamExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use serde::Serialize;
 use tokio::time::Instant;
 use tonic::Code;
@@ -160,10 +162,10 @@ async fn fetch_member_names(
     members: &[(String, Endpoints)],
     limit: Duration,
 ) -> BTreeMap<u64, String> {
-    for (_, member) in members {
-        if let Ok(MemberListResponse { members, .. }) =
-            member.call_once(limit, "Cluster/MemberList", ()).await
-        {
+    let calls = members.iter().map(|(_, it)| it.call_once(limit, "Cluster/MemberList", ()));
+    let mut answers = FuturesUnordered::from_iter(calls);
+    while let Some(answer) = answers.next().await {
+        if let Ok(MemberListResponse { members, .. }) = answer {
             return members.into_iter().map(|member| (member.id, member.name)).collect();
         }
     }

@@ -32,6 +32,8 @@ struct Command {
     linger: bool,
     then: Option<String>,
     then_once: Option<String>,
+    then_put: Option<String>,
+    hex: bool,
     run: String,
     detail: Option<String>,
     attempts: Option<u32>,
@@ -58,6 +60,24 @@ struct Command {
     force: bool,
     abort: bool,
     blocks: bool,
+}
+
+impl Command {
+    fn value_bytes(&self) -> Vec<u8> {
+        if !self.hex {
+            return self.value.clone().into_bytes();
+        }
+        let byte = |at| u8::from_str_radix(&self.value[at..at + 2], 16).expect("it is hex");
+        (0..self.value.len()).step_by(2).map(byte).collect()
+    }
+
+    fn shown(&self, value: &[u8]) -> String {
+        if self.hex {
+            value.iter().map(|byte| format!("{byte:02x}")).collect()
+        } else {
+            text(value)
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -91,6 +111,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     while let Some(line) = lines.next_line().await? {
         let command: Command = serde_json::from_str(&line)?;
         match command.r#do.as_str() {
+            "release" if calls[&command.id].command.r#do == "shards" => {
+                calls[&command.id].release.notify_waiters()
+            }
             "release" => calls[&command.id].release.notify_one(),
             "cancel" => calls[&command.id].cancel.notify_one(),
             _ => {
@@ -113,7 +136,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> {
-    let Command { name, key, value, .. } = &call.command;
+    let (Command { name, key, .. }, value) = (&call.command, &call.command.value_bytes());
+    let shown = |value: &[u8]| call.command.shown(value);
     let (command, seconds) = (&call.command, Duration::from_secs_f64);
     let hf = || CLIENT.get().expect("connect comes first");
     let is_fenced = grant.is_some();
@@ -160,7 +184,7 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
             let mut observer = hf().observe(name)?;
             loop {
                 let (value, token) =
-                    observer.next().await?.map(|it| (text(&it.value), it.token)).unzip();
+                    observer.next().await?.map(|it| (shown(&it.value), it.token)).unzip();
                 call.print("leader", json!({"value": value, "token": token}));
             }
         }
@@ -172,10 +196,10 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
             let (mut watch, mut pause) = (hf().watch(key)?, seconds(command.seconds));
             loop {
                 let update = watch.next().await?;
-                let mut fields = listing(watch.values(), command.quiet);
+                let mut fields = listing(watch.values(), command);
                 let changes = update.changes.iter().filter(|_| !command.quiet);
                 fields["changes"] =
-                    changes.map(|(key, it)| (text(key), it.as_deref().map(text))).collect();
+                    changes.map(|(key, it)| (text(key), it.as_deref().map(shown))).collect();
                 (fields["revision"], fields["stale"]) =
                     (update.revision.into(), update.is_stale.into());
                 call.print("update", fields);
@@ -183,9 +207,9 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
             }
         }
         "get" if is_fenced => {
-            return Ok(json!({"value": grant().get(key).await?.map(|it| text(&it))}));
+            return Ok(json!({"value": grant().get(key).await?.map(|it| shown(&it))}));
         }
-        "get" => return Ok(json!({"value": hf().get(key).await?.map(|it| text(&it))})),
+        "get" => return Ok(json!({"value": hf().get(key).await?.map(|it| shown(&it))})),
         "put" if is_fenced => _ = grant().put(key, value).await?,
         "put" => _ = hf().put(key, value).await?,
         "delete" if is_fenced => return grant().delete(key).await.map(result),
@@ -195,7 +219,7 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
         "compare_and_swap" => {
             return hf().compare_and_swap(key, &command.expected, value).await.map(result);
         }
-        "list" => return Ok(listing(&hf().list(key).await?, command.quiet)),
+        "list" => return Ok(listing(&hf().list(key).await?, command)),
         "publish" => hf().publish(key, value).await?,
         "queue" => {
             let lock = hf().queue(name).await?;
@@ -207,8 +231,8 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
             return Ok(result(Vec::from_iter(hf().members(name).await?.iter().map(|id| text(id)))));
         }
         "status" => return Ok(result(hf().is_connected())),
-        "set_endpoints" => hf().set_endpoints(value.split(','))?,
-        "set_login" => hf().set_login(name, value)?,
+        "set_endpoints" => hf().set_endpoints(command.value.split(','))?,
+        "set_login" => hf().set_login(name, &command.value)?,
         "wait_released" => grant().released().await?,
         "proclaim" => grant().proclaim(value).await?,
         "downgrade" => grant().downgrade().await?,
@@ -296,7 +320,7 @@ async fn follow_view(hf: &Client, call: &Call) -> Result<Value, Error> {
             tokio::time::sleep(Duration::from_secs_f64(command.seconds)).await;
         }
         let shown = snapshot.iter().take_while(|_| !command.quiet);
-        let values = Value::from_iter(shown.map(|(key, value)| (text(key), text(value))));
+        let values = Value::from_iter(shown.map(|(key, value)| (text(key), command.shown(value))));
         let (count, revision, stale) = (snapshot.len(), snapshot.revision(), snapshot.is_stale());
         call.print(
             "update",
@@ -310,9 +334,11 @@ fn result(value: impl Into<Value>) -> Value {
     json!({"result": value.into()})
 }
 
-fn listing(values: &BTreeMap<Vec<u8>, Vec<u8>>, is_quiet: bool) -> Value {
-    let shown =
-        values.iter().take_while(|_| !is_quiet).map(|(key, value)| (text(key), text(value)));
+fn listing(values: &BTreeMap<Vec<u8>, Vec<u8>>, command: &Command) -> Value {
+    let shown = values
+        .iter()
+        .take_while(|_| !command.quiet)
+        .map(|(key, value)| (text(key), command.shown(value)));
     json!({"count": values.len(), "values": Value::from_iter(shown)})
 }
 
@@ -412,6 +438,7 @@ impl Work {
                 let ended = once.run(async |_| Err::<(), _>("the nested work has failed")).await;
                 ended.and(Err(Error::Closed))
             }
+            Command { then_put: Some(key), .. } => self.held.put(key, "v").await.map(drop),
             _ => Ok(()),
         };
         self.is_running = false;

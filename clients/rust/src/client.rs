@@ -16,8 +16,8 @@ use crate::session::{Session, Setup};
 use crate::work::Role;
 
 /// How long dropping the last handle waits for the session to close. Without that, a program that ends would keep its
-/// locks until their lease expires.
-const DROP_TIMEOUT: Duration = Duration::from_secs(1);
+/// locks until their lease expires. It is enough to leave a member that has stalled.
+const DROP_TIMEOUT: Duration = Duration::from_secs(3);
 /// It leaves 3 of the 10 s of `docker stop` to cancel the remaining work and to end the session.
 const DEFAULT_DRAIN: Duration = Duration::from_secs(7);
 /// How long closing waits for guards after their grace.
@@ -31,7 +31,7 @@ const MAX_BLOCKING_THREADS: usize = 16_384;
 /// client exclude each other like any two clients: there is no re-entry, so pass the [`Held`](crate::Held) instead.
 /// In a forked child, the parent's locks are invalid and the client opens a new session.
 ///
-/// Dropping the last clone and guard closes the session, and blocks for up to a second to do so.
+/// Dropping the last clone and guard closes the session, and blocks for up to 3 s to do so.
 #[derive(Clone)]
 pub struct Client {
     session: Arc<Session>,
@@ -235,7 +235,7 @@ impl Client {
             }
             true = is_still_held => return Err(Error::StillHeld),
         };
-        session.reported().await;
+        session.ended().await;
         closed
     }
 

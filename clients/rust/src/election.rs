@@ -1,14 +1,13 @@
 //! Leader election: the leader loop, its value, and following who leads.
 
 use bytes::Bytes;
-use tonic::metadata::MetadataMap;
 
-use crate::calls::Effect;
 use crate::client::Client;
 use crate::error::Error;
-use crate::held::{Grant, Held};
+use crate::held::Held;
+use crate::outcome::{Outcome, pause_before_next};
 use crate::pb::holdfast::observe_response::Response;
-use crate::pb::holdfast::{ObserveRequest, ObserveResponse, ProclaimRequest, ProclaimResponse};
+use crate::pb::holdfast::{ObserveRequest, ObserveResponse};
 use crate::request::Request;
 use crate::tasks::Changes;
 
@@ -73,13 +72,17 @@ impl Election {
     /// A loss, or another client's request to leave, drops `work`. Once all clones of its guard are dropped too, the
     /// candidate queues again at the back. So does a candidate that is asked while it waits.
     ///
+    /// It also queues again if `work` returns an `Err` for an outage, which is [`Error::Unavailable`]. That may be the
+    /// source of a `Box<dyn Error>`. With an error type of your own or that of `anyhow`, return it without a further
+    /// `await`, as `?` does.
+    ///
     /// In a spawned task, let `work` own what it uses, with `async move |term|`. The compiler cannot prove that a
     /// closure which borrows is `Send`.
     ///
     /// # Errors
     ///
     /// What waiting does not cure, such as [`Error::Denied`] or [`Error::Closed`].
-    pub async fn lead<T>(self, mut work: impl AsyncFnMut(Held) -> T) -> Result<T, Error> {
+    pub async fn lead<T: 'static>(self, mut work: impl AsyncFnMut(Held) -> T) -> Result<T, Error> {
         let request = self.0.standby();
         loop {
             let waiter = request.clone().enter()?;
@@ -87,7 +90,13 @@ impl Election {
             let term = async {
                 let held = waiter.granted().await?;
                 drop(waiter);
-                Ok::<_, Error>(held.clone().supervise(work(held)).await.ok())
+                let Ok(output) = held.clone().supervise(work(held)).await else { return Ok(None) };
+                if Outcome::of(&output, &view) != Outcome::Outage {
+                    return Ok::<_, Error>(Some(output));
+                }
+                drop(output);
+                pause_before_next(&view).await;
+                Ok(None)
             };
             tokio::select! {
                 biased;
@@ -98,28 +107,6 @@ impl Election {
             }
             view.dropped().await;
         }
-    }
-}
-
-impl Grant {
-    /// Changes the value that observers see for this term. A later term starts with [`Election::value`] again.
-    ///
-    /// # Errors
-    ///
-    /// As [`Grant::put`].
-    pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<(), Error> {
-        self.check()?;
-        let (name, value) =
-            (self.places().swap_remove(0).name, Bytes::copy_from_slice(value.as_ref()));
-        let request = ProclaimRequest { name, term: self.token(), value };
-        let path = "/holdfast.v1.Elections/Proclaim";
-        let answer = self.view.session.call(
-            path,
-            Effect::Writes,
-            request,
-            Some((self.clone(), MetadataMap::new())),
-        );
-        answer.await.map(drop::<tonic::Response<ProclaimResponse>>)
     }
 }
 

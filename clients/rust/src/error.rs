@@ -96,8 +96,9 @@ impl Error {
         }
     }
 
-    /// Whether this is the error of a write that was sent, but got no response. It may have taken effect, or may
-    /// still.
+    /// Whether this is the error of a write that was sent, but whose time or lock ended before a response. It may have
+    /// taken effect, or may still until a later write of this client has succeeded. From cluster version 7 on, the
+    /// failure of one member does not cause this.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, Error::Unavailable(text) if text.starts_with(IN_DOUBT))
     }

@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use crate::client::Client;
 use crate::error::{Cause, Error};
 use crate::held::{Grant, Held};
+use crate::outcome::{Outcome, pause_before_next};
 use crate::pb::holdfast::{Place, WatchRequest, WatchResponse};
 use crate::request::Request;
 use crate::tasks::Changes;
@@ -132,7 +133,7 @@ impl Group {
     /// # Errors
     ///
     /// [`Error::Invalid`] unless `count` is from 1 to 9,999 and that of the older members; those of [`Group::members`].
-    pub async fn shards<T>(
+    pub async fn shards<T: 'static>(
         mut self,
         count: u32,
         work: impl AsyncFn(u32, Held) -> T,
@@ -235,7 +236,7 @@ async fn stay(request: Request, mut terms: watch::Receiver<Terms>) -> Error {
 }
 
 /// Runs `work` under the lock of a shard, and again after each loss.
-async fn own<T>(
+async fn own<T: 'static>(
     request: Request,
     shard: u32,
     terms: watch::Sender<Terms>,
@@ -247,7 +248,11 @@ async fn own<T>(
         let view = held.view.clone();
         view.session.runtime.spawn(stay_out_while_hung(held.grant(), shard, terms.clone()));
         if let Ok(output) = held.clone().supervise(work(shard, held)).await {
-            return Ok(output);
+            if Outcome::of(&output, &view) != Outcome::Outage {
+                return Ok(output);
+            }
+            drop(output);
+            pause_before_next(&view).await;
         }
         view.dropped().await;
     }

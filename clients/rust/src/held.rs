@@ -6,9 +6,11 @@ use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures::future::pending;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use crate::client::Client;
 use crate::error::{Cause, Error, Loss};
@@ -18,13 +20,13 @@ use crate::pb::holdfast::session_response::Held as Place;
 use crate::request::Request;
 use crate::session::Session;
 use crate::state::{SharedState, State};
-use crate::work::{Enclosing, Origin, Role, as_work_of};
+use crate::work::{Enclosing, Origin, Role, as_work_of, note_result};
 
 /// Holds the locks of a request. It has all methods of [`Grant`].
 ///
 /// The locks are released, without waiting, when the last clone is dropped. That also holds after a loss, so pass a
 /// clone to each task or thread that works under them: as far as it is up to this client, no successor starts before
-/// they have stopped.
+/// they have stopped. To wait for the release, call [`Held::release`] or [`Grant::released`].
 ///
 /// ```no_run
 /// # async fn export(slot: u32) {}
@@ -91,7 +93,7 @@ impl Held {
         if view.session.is_inherited() {
             return Err(Loss::new(Cause::Forked).into());
         }
-        let (lease, mut granted) = view.wait_for(|state| state.outcome.clone()).await?;
+        let (lease, mut granted) = note_result(view.wait_for(|state| state.outcome.clone()).await)?;
         granted.places.sort_by_key(|place| ticket.names.iter().position(|it| *it == place.name));
         if !granted.places.iter().map(|place| &place.name).eq(&ticket.names) {
             return Err(Error::Unavailable("a member has granted other names".to_owned()));
@@ -242,6 +244,11 @@ impl Grant {
         self.view.state.borrow().loss.clone().map_or(Ok(()), Err)
     }
 
+    /// Fails if a fenced call must not be sent.
+    pub(crate) fn check_fence(&self) -> Result<(), Loss> {
+        self.check()
+    }
+
     /// Waits until the locks are no longer held.
     pub async fn lost(&self) -> Loss {
         match self.check() {
@@ -381,6 +388,28 @@ impl View {
             return pending().await;
         }
         self.state.wait_for(read).await
+    }
+
+    pub fn note_outage(&self, has_met: bool) {
+        if !self.session.is_inherited() {
+            self.state.borrow().has_met_outage = has_met;
+        }
+    }
+
+    pub fn has_met_outage(&self) -> bool {
+        !self.session.is_inherited() && self.state.borrow().has_met_outage
+    }
+
+    /// Waits at most for `limit` until the cluster has released the locks, unless a guard still keeps them.
+    pub async fn await_release(&self, limit: Duration) {
+        if self.session.is_inherited() || !self.state.borrow().is_dropped {
+            return;
+        }
+        let state = self.state.clone();
+        let left =
+            async move { timeout(limit, state.wait_for(|it| it.left.as_ref().map(drop))).await };
+        // The client keeps trying, and the work has succeeded either way.
+        _ = self.session.spawn(left).join().await;
     }
 
     /// Waits until the last guard is dropped. In a forked child that is at once.

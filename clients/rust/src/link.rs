@@ -3,8 +3,8 @@
 use std::error::Error as _;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
@@ -13,7 +13,8 @@ use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
 use prost::Message;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
@@ -21,10 +22,12 @@ use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use crate::error::{CLUSTER, Error, NO_BEGIN, root_cause};
+use crate::flight::Flight;
 use crate::login::{Login, TOKEN, Token};
 use crate::pb::etcd::TxnResponse;
 use crate::pb::holdfast::Reason;
-use crate::route::{Dialer, UNRESOLVED};
+use crate::route::{Dialer, UNRESOLVED, silent};
+use crate::stall::{Activity, Metered};
 
 /// Above the largest value that a cluster stores.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -36,6 +39,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 const MAX_LASTING_STREAMS: usize = 80;
 pub(crate) const LOGIN_EXPIRED: &str = "the auth token has expired";
 const SPENT: &str = "the connection takes no more calls";
+const FROM_PROXY: &str = "a proxy has responded instead of a member: see the log of the proxy";
 const UNNAMED: &str = "the member does not name its cluster: let a proxy pass on the metadata holdfast-cluster, \
     and upgrade the members before their clients";
 /// The beginning of the name of a cluster that does not have Holdfast's API.
@@ -49,15 +53,25 @@ pub(crate) struct Connection {
     pub cluster: String,
     /// Whether the member was not asked for that name.
     pub is_assumed: bool,
-    /// Ends its reads and streams.
+    /// Ends its streams, and the calls that may be repeated.
     pub abandoned: watch::Sender<bool>,
+    pub activity: Arc<Activity>,
+    /// The check that its calls share. The failure of a call ends that.
+    pub check: Mutex<Flight<()>>,
+    pub has_failed: Notify,
     /// Each watch has a permit.
     pub lasting_streams: Arc<Semaphore>,
     is_spent: AtomicBool,
 }
 
 impl Connection {
-    fn new(channel: Channel, url: Uri, address: SocketAddr, cluster: &str) -> Connection {
+    fn new(
+        channel: Channel,
+        url: Uri,
+        address: SocketAddr,
+        cluster: &str,
+        activity: Arc<Activity>,
+    ) -> Connection {
         Connection {
             channel,
             url,
@@ -65,6 +79,9 @@ impl Connection {
             cluster: cluster.to_owned(),
             is_assumed: false,
             abandoned: watch::Sender::default(),
+            activity,
+            check: Mutex::default(),
+            has_failed: Notify::new(),
             lasting_streams: Arc::new(Semaphore::new(MAX_LASTING_STREAMS)),
             is_spent: AtomicBool::new(false),
         }
@@ -78,7 +95,8 @@ impl Connection {
         address: SocketAddr,
         assumed: Option<&str>,
     ) -> Result<Connection, Status> {
-        let mut stream = Some(dialer.dial(&url, address).await?);
+        let activity = Arc::new(Activity::default());
+        let mut stream = Some(Metered(dialer.dial(&url, address).await?, activity.clone()));
         let once = tower::service_fn(move |_| {
             std::future::ready(
                 stream.take().map(TokioIo::new).ok_or_else(|| io::Error::other(SPENT)),
@@ -87,7 +105,8 @@ impl Connection {
         // Without the box, the compiler cannot prove that the callers' futures are `Send`.
         let channel = endpoint(&url).connect_with_connector(once).boxed().await;
         let channel = channel.map_err(|it| Status::unavailable(root_cause(&it)))?;
-        let mut connection = Connection::new(channel, url, address, assumed.unwrap_or("?"));
+        let mut connection =
+            Connection::new(channel, url, address, assumed.unwrap_or("?"), activity);
         connection.is_assumed = assumed.is_some();
         if !connection.is_assumed {
             connection.cluster = connection.ask_for_cluster().await?;
@@ -96,15 +115,24 @@ impl Connection {
     }
 
     /// For a command, which may examine any member and names its cluster itself. It dials for each call that finds it
-    /// closed, but sends no call twice.
-    pub fn lazy(dialer: Dialer, url: Uri, dial_timeout: Duration) -> Arc<Connection> {
-        let target = url.clone();
+    /// closed, but sends no call twice. If `address` is [`UNRESOLVED`], it takes any of `url`.
+    pub fn lazy(
+        dialer: Dialer,
+        url: Uri,
+        address: SocketAddr,
+        dial_timeout: Duration,
+    ) -> Arc<Connection> {
+        let activity = Arc::new(Activity::default());
+        let shared = (dialer, url.clone(), activity.clone());
         let dial = tower::service_fn(move |_| {
-            let dialer = dialer.clone();
-            let url = target.clone();
+            let (dialer, url, activity) = shared.clone();
             async move {
-                let stream = dialer.at_any(&url, |address| dialer.dial(&url, address)).await;
-                stream.map(TokioIo::new).map_err(|status| io::Error::other(status.message()))
+                let stream = match address {
+                    UNRESOLVED => dialer.at_any(&url, |any| dialer.dial(&url, any)).await,
+                    chosen => dialer.dial(&url, chosen).await,
+                };
+                let stream = stream.map_err(|status| io::Error::other(status.message()))?;
+                Ok::<_, io::Error>(TokioIo::new(Metered(stream, activity)))
             }
         });
         let channel = endpoint(&url)
@@ -113,19 +141,36 @@ impl Connection {
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true)
             .connect_with_connector_lazy(dial);
-        Arc::new(Connection::new(channel, url, UNRESOLVED, ""))
+        Arc::new(Connection::new(channel, url, address, "", activity))
     }
 
     /// The same connection, for calls that name this `cluster`.
     pub fn naming(&self, cluster: &str) -> Arc<Connection> {
-        let same = Connection::new(self.channel.clone(), self.url.clone(), self.address, cluster);
+        let same = Connection::new(
+            self.channel.clone(),
+            self.url.clone(),
+            self.address,
+            cluster,
+            self.activity.clone(),
+        );
         Arc::new(Connection { abandoned: self.abandoned.clone(), ..same })
+    }
+
+    /// Whether both go to the same address.
+    pub fn is_beside(&self, other: &Connection) -> bool {
+        (&self.url, self.address) == (&other.url, other.address)
+    }
+
+    pub async fn until_abandoned(&self) {
+        _ = self.abandoned.subscribe().wait_for(|it| *it).await;
     }
 
     /// The connection must name the cluster `?`.
     pub async fn ask_for_cluster(&self) -> Result<String, Status> {
-        let refusal =
-            self.unary_once::<(), ()>("/holdfast.v1.Locks/Get", (), MetadataMap::new()).await.err();
+        let refusal = self
+            .unary_once::<(), ()>(None, "/holdfast.v1.Locks/Get", (), MetadataMap::new())
+            .await
+            .err();
         let Some(refusal) = refusal.filter(|it| it.code() != Code::InvalidArgument) else {
             return Err(Status::failed_precondition(UNNAMED));
         };
@@ -164,7 +209,9 @@ impl Connection {
         let request = self.request(messages, metadata);
         let mut grpc = self.ready().await?;
         let opened = grpc.streaming(request, PathAndQuery::from_static(path), ProstCodec::new());
-        Ok(self.check_beginning(opened.await)?.into_inner().map_err(self.excuse_proxy()).boxed())
+        let (answers, activity) = (self.check_beginning(opened.await)?, self.activity.clone());
+        let answers = answers.into_inner().inspect_ok(move |_| activity.note_response());
+        Ok(answers.map_err(self.excuse_proxy()).boxed())
     }
 
     /// Makes the refusal of a proxy one that passes, if a member has answered here before: the proxy is probably being
@@ -192,13 +239,14 @@ impl Connection {
         Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
-        let answer = self.unary(path, message, MetadataMap::new()).await;
+        let answer = self.unary(None, path, message, MetadataMap::new()).await;
         self.is_spent.fetch_or(answer.as_ref().is_err_and(is_spent), Ordering::Relaxed);
         Ok(answer?.into_inner())
     }
 
     async fn unary<Q, A>(
         &self,
+        limit: Option<Duration>,
         path: &'static str,
         message: Q,
         metadata: MetadataMap,
@@ -207,14 +255,17 @@ impl Connection {
         Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
-        match self.unary_once(path, message.clone(), metadata.clone()).await {
-            Err(status) if is_from_stray(&status) => self.unary_once(path, message, metadata).await,
+        match self.unary_once(limit, path, message.clone(), metadata.clone()).await {
+            Err(status) if is_from_stray(&status) => {
+                self.unary_once(limit, path, message, metadata).await
+            }
             answer => answer,
         }
     }
 
     async fn unary_once<Q, A>(
         &self,
+        limit: Option<Duration>,
         path: &'static str,
         message: Q,
         metadata: MetadataMap,
@@ -224,7 +275,12 @@ impl Connection {
         A: Message + Default + 'static,
     {
         let (request, path) = (self.request(message, metadata), PathAndQuery::from_static(path));
-        let response = self.ready().await?.server_streaming(request, path, ProstCodec::new()).await;
+        let mut grpc = self.ready().await?;
+        let begun = grpc.server_streaming(request, path, ProstCodec::new());
+        let response = match limit {
+            Some(limit) => timeout(limit, begun).await.map_err(|_| silent())?,
+            None => begun.await,
+        };
         let (mut metadata, mut body, extensions) = self.check_beginning(response)?.into_parts();
         // The answer has begun, so the call was processed, even if a proxy now resets it as refused.
         let processed = |status: Status| match status.source() {
@@ -235,6 +291,7 @@ impl Connection {
         let answer = answer.ok_or_else(|| Status::internal("the response has no message"))?;
         let trailers = body.trailers().await.map_err(processed)?;
         metadata.as_mut().extend(trailers.unwrap_or_default().into_headers());
+        self.activity.note_response();
         Ok(Response::from_parts(metadata, answer, extensions))
     }
 
@@ -272,7 +329,12 @@ pub(crate) fn has_no_route(status: &Status) -> bool {
 }
 
 pub(crate) fn from_proxy() -> Status {
-    Status::unavailable("a proxy has responded instead of a member: see the log of the proxy")
+    Status::unavailable(FROM_PROXY)
+}
+
+/// Whether a member or a proxy has answered that it lacks the method.
+pub(crate) fn is_unserved(status: &Status) -> bool {
+    status.code() == Code::Unimplemented || status.message() == FROM_PROXY
 }
 
 /// Whether a member of another cluster has refused a call, and done nothing. Such a call is tried once more on its
@@ -317,12 +379,27 @@ impl Link {
         Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
+        self.unary_within(None, path, message, metadata).await
+    }
+
+    /// As [`Link::unary`], with a `limit` until the answer begins.
+    pub async fn unary_within<Q, A>(
+        &self,
+        limit: Option<Duration>,
+        path: &'static str,
+        message: Q,
+        metadata: MetadataMap,
+    ) -> Result<Response<A>, Status>
+    where
+        Q: Message + Clone + 'static,
+        A: Message + Default + 'static,
+    {
         let mut may_repeat = true;
         loop {
             let token = self.token().await?;
             match self
                 .connection
-                .unary(path, message.clone(), with_token(metadata.clone(), &token))
+                .unary(limit, path, message.clone(), with_token(metadata.clone(), &token))
                 .await
             {
                 Err(status) if self.forget(&token, &status) && may_repeat => may_repeat = false,
@@ -342,8 +419,7 @@ impl Link {
         A: Message + Default + 'static,
     {
         let (link, token) = (self.clone(), self.token().await?);
-        let mut metadata = with_token(MetadataMap::new(), &token);
-        metadata.insert("holdfast-heartbeat", AsciiMetadataValue::from_static("true"));
+        let metadata = for_stream(&token);
         let retryable = move |status: Status| match link.forget(&token, &status) {
             true => Status::unavailable(LOGIN_EXPIRED),
             false => status,
@@ -365,7 +441,14 @@ impl Link {
     }
 }
 
-pub(crate) fn with_token(mut metadata: MetadataMap, token: &Token) -> MetadataMap {
+/// The metadata of a stream, which asks for heartbeats.
+pub(crate) fn for_stream(token: &Token) -> MetadataMap {
+    let mut metadata = with_token(MetadataMap::new(), token);
+    metadata.insert("holdfast-heartbeat", AsciiMetadataValue::from_static("true"));
+    metadata
+}
+
+fn with_token(mut metadata: MetadataMap, token: &Token) -> MetadataMap {
     // A member without a leader then refuses, instead of waiting for one.
     metadata.insert("hasleader", AsciiMetadataValue::from_static("true"));
     if let Some(token) = token {

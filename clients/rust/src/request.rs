@@ -13,6 +13,9 @@ use crate::machine::{Asked, Wish};
 use crate::pb::holdfast::session_request::Want;
 use crate::work::Role;
 
+/// How long `run` waits for the release after a try. It is enough to leave a member that has stalled.
+const RELEASE_TIME: Duration = Duration::from_secs(3);
+
 /// Describes the locks to take. [`run`](Request::run) or [`acquire`](Request::acquire) takes them.
 ///
 /// Requests are granted in the order of their arrival. A waiter keeps its position through outages, and queues again if
@@ -101,12 +104,21 @@ impl Request {
 
     /// Takes the locks, runs `work`, and releases them. A loss drops `work` where it waits.
     ///
+    /// After a try, which has a [`wait`](Request::wait) of zero, it waits up to 3 s for the release, so that the next try of
+    /// any client finds the locks free.
+    ///
     /// # Errors
     ///
     /// Those of [`Request::acquire`]. [`Error::Lost`] if the locks were lost before `work` returned, even if it did.
     pub async fn run<T>(self, work: impl AsyncFnOnce(Held) -> T) -> Result<T, Error> {
+        let is_try = self.wish.wait == Some(Duration::ZERO);
         let held = self.acquire().await?;
-        Ok(held.clone().supervise(work(held)).await?)
+        let view = held.view.clone();
+        let output = held.clone().supervise(work(held)).await?;
+        if is_try {
+            view.await_release(RELEASE_TIME).await;
+        }
+        Ok(output)
     }
 
     /// Takes the locks, and returns their guard. The caller must stop its work at a loss: see [`Held`].
@@ -119,7 +131,8 @@ impl Request {
         self.enter()?.granted().await
     }
 
-    /// Takes the locks if they are free, and returns `None` if not.
+    /// Takes the locks if they are free, and returns `None` if not. Dropping a guard cannot wait, so end with
+    /// [`Held::release`] if another try may follow at once.
     ///
     /// # Errors
     ///

@@ -29,6 +29,8 @@ pub(crate) struct State {
     pub was_asked: bool,
     /// The work was dropped before it had returned.
     pub was_interrupted: bool,
+    /// A call has failed for an outage in the latest poll of the work.
+    pub has_met_outage: bool,
     /// The callbacks of `on_lost` that have not ended.
     pub aborts: usize,
     /// A member releases the places together with the result of `once`, so their end is no loss.

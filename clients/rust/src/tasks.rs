@@ -6,6 +6,7 @@ use tokio::time::timeout;
 
 use crate::error::Error;
 use crate::session::Session;
+use crate::work::note_result;
 
 /// A task that ends when this is dropped.
 #[derive(Debug)]
@@ -41,7 +42,7 @@ impl Session {
     ) -> Result<T, Error> {
         let limit = self.setup.settings.timeout;
         let ended = self.spawn(async move { timeout(limit, work).await }).join().await?;
-        ended.unwrap_or_else(|_| Err(self.status.borrow().unavailable()))
+        note_result(ended.unwrap_or_else(|_| Err(self.status.borrow().unavailable())))
     }
 }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::error::Error;
 use crate::held::Held;
 use crate::session::Session;
 
@@ -58,6 +59,16 @@ impl Enclosing {
     }
 }
 
+/// Passes on the result of a call, and notes an outage for the work that has made it.
+pub(crate) fn note_result<T>(result: Result<T, Error>) -> Result<T, Error> {
+    if let Err(Error::Unavailable(_)) = result {
+        // This fails only while the thread ends, when it polls no work.
+        _ = POLLED
+            .try_with(|polled| polled.borrow().iter().for_each(|it| it.view.note_outage(true)));
+    }
+    result
+}
+
 /// Calls `poll` as the work of `held`.
 pub(crate) fn as_work_of<T>(held: &Held, poll: impl FnOnce() -> T) -> T {
     struct Polling;
@@ -68,6 +79,7 @@ pub(crate) fn as_work_of<T>(held: &Held, poll: impl FnOnce() -> T) -> T {
         }
     }
 
+    held.view.note_outage(false);
     let pushed = POLLED.try_with(|polled| polled.borrow_mut().push(held.clone()));
     let _polling = pushed.ok().map(|()| Polling);
     poll()

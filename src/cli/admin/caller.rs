@@ -1,16 +1,19 @@
-//! Makes calls at one cluster. A change is repeated only after a refusal that shows that it had no effect.
+//! Makes calls at one cluster.
+//!
+//! A write of keys has a number, so it is repeated after any failure. Any other change, and a write where the cluster numbers
+//! none, goes to a member that has just passed a probe. It is repeated only after a refusal that shows that it had no effect.
 
 use std::time::Duration;
 
-use holdfast_client::internal::CLUSTER;
+use holdfast_client::internal::{CLUSTER, Channel, Unwritten};
 use prost::Message;
 use tokio::time::{Instant, sleep};
-use tonic::metadata::MetadataValue;
-use tonic::{Code, Request, Status};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::{Code, Request, Response, Status};
 
 use super::{Error, Result};
 use crate::cli::client::endpoints::{
-    Endpoints, is_retryable, reason, smallest_read, unary, with_leader, within,
+    Endpoints, address, is_retryable, reason, smallest_read, unary, with_leader, within,
 };
 use crate::cli::client::{Cause, ClientError, RETRY_PAUSE};
 use crate::cli::cluster::ClusterOptions;
@@ -67,7 +70,16 @@ impl Caller {
         method: &str,
         message: impl Message + Clone + 'static,
     ) -> Result {
-        self.write(method, message, &[]).await
+        self.administer(method, message).await
+    }
+
+    /// Makes a change that cannot have a number.
+    pub async fn administer<A: Message + Default + 'static>(
+        &mut self,
+        method: &str,
+        message: impl Message + Clone + 'static,
+    ) -> Result<A> {
+        self.write_unnumbered(method, message, &[]).await
     }
 
     /// As [`Caller::change`], also at a member that has no leader. The current member must just have answered.
@@ -83,8 +95,37 @@ impl Caller {
         self.endpoints.call_once(limit, method, message).await.map_err(failed_change)
     }
 
-    /// Makes a change, if the locks of all `fences` are held. Each one comes with its metadata key.
+    /// Writes keys, if the locks of all `fences` are held. Each one comes with its metadata key. Call [`Caller::close`] after
+    /// the last write.
     pub async fn write<A: Message + Default + 'static>(
+        &mut self,
+        method: &str,
+        message: impl Message + Clone + 'static,
+        fences: &[(&'static str, String)],
+    ) -> Result<A> {
+        let limit = self.endpoints.time_limit();
+        let call = async |channel: Channel, number: MetadataMap| {
+            require_fences(&channel, fences).await?;
+            unary(channel, method, fenced(message.clone(), number, fences)).await
+        };
+        match self.endpoints.write(limit, &call).await {
+            Ok(answer) => confirmed(answer, fences),
+            Err(Unwritten::Unnumbered) => self.write_unnumbered(method, message, fences).await,
+            Err(Unwritten::Refused(status)) => Err(ClientError::Refused(status).into()),
+            Err(Unwritten::Unreachable) => Err(self.endpoints.unreachable_error().await.into()),
+            Err(Unwritten::InDoubt(Some(status))) => Err(in_doubt(reason(&status))),
+            Err(Unwritten::InDoubt(None)) => {
+                Err(in_doubt(self.endpoints.unreachable_error().await))
+            }
+        }
+    }
+
+    /// Frees what the cluster remembers of the command's writes.
+    pub async fn close(self) {
+        self.endpoints.close_writer().await;
+    }
+
+    async fn write_unnumbered<A: Message + Default + 'static>(
         &mut self,
         method: &str,
         message: impl Message + Clone + 'static,
@@ -93,27 +134,11 @@ impl Caller {
         let (began, limit) = (Instant::now(), self.endpoints.time_limit());
         loop {
             self.find_member().await?;
-            let mut request = with_leader(message.clone());
-            for (header, fence) in fences {
-                request
-                    .metadata_mut()
-                    .append_bin(*header, MetadataValue::from_bytes(fence.as_bytes()));
-            }
-            if !fences.is_empty() {
-                self.require_fences().await?;
-            }
-            let status = match within(limit, unary(self.endpoints.channel(), method, request)).await
-            {
-                Ok(answer)
-                    if fences.is_empty() || answer.metadata().contains_key(FENCE_CHECKED) =>
-                {
-                    return Ok(answer.into_inner());
-                }
-                Ok(_) => {
-                    return Err(
-                        "the change was made, but the member has not confirmed its fence".into()
-                    );
-                }
+            let channel = self.endpoints.channel();
+            within(limit, require_fences(&channel, fences)).await.map_err(|it| reason(&it))?;
+            let request = fenced(message.clone(), MetadataMap::new(), fences);
+            let status = match within(limit, unary(channel, method, request)).await {
+                Ok(answer) => return confirmed(answer, fences),
                 Err(status) => status,
             };
             let patience = match Cause::of(&status) {
@@ -142,19 +167,50 @@ impl Caller {
             found => Ok(found.map(drop)?),
         }
     }
+}
 
-    /// Fails if the member accepts a malformed fence, as etcd and its proxy do.
-    async fn require_fences(&self) -> Result {
-        let mut request = with_leader(TxnRequest::default());
-        request.metadata_mut().insert_bin(FENCE_BINARY, MetadataValue::from_bytes(b"probe"));
-        let probe = unary::<_, TxnResponse>(self.endpoints.channel(), "KV/Txn", request);
-        let problem = match within(self.endpoints.time_limit(), probe).await {
-            Err(status) if status.code() == Code::InvalidArgument => return Ok(()),
-            Err(status) => reason(&status),
-            Ok(_) => "it ignores fences, as etcd and its proxy do".to_owned(),
-        };
-        Err(format!("nothing was written at {}: {problem}", self.endpoints.address()).into())
+fn fenced<T>(
+    message: T,
+    mut metadata: MetadataMap,
+    fences: &[(&'static str, String)],
+) -> Request<T> {
+    for (header, fence) in fences {
+        metadata.append_bin(*header, MetadataValue::from_bytes(fence.as_bytes()));
     }
+    let mut request = with_leader(message);
+    request.metadata_mut().as_mut().extend(metadata.into_headers());
+    request
+}
+
+/// Fails if there are `fences`, and the member accepts a malformed one, as etcd and its proxy do.
+async fn require_fences(
+    member: &Channel,
+    fences: &[(&'static str, String)],
+) -> std::result::Result<(), Status> {
+    if fences.is_empty() {
+        return Ok(());
+    }
+    let probe =
+        fenced(TxnRequest::default(), MetadataMap::new(), &[(FENCE_BINARY, "probe".into())]);
+    match unary::<_, TxnResponse>(member.clone(), "KV/Txn", probe).await {
+        Err(status) if status.code() == Code::InvalidArgument => Ok(()),
+        Err(status) => Err(status),
+        Ok(_) => Err(Status::failed_precondition(format!(
+            "nothing was written at {}: it ignores fences, as etcd and its proxy do",
+            address(member.url())
+        ))),
+    }
+}
+
+fn confirmed<A>(answer: Response<A>, fences: &[(&'static str, String)]) -> Result<A> {
+    if fences.is_empty() || answer.metadata().contains_key(FENCE_CHECKED) {
+        return Ok(answer.into_inner());
+    }
+    Err("the change was made, but the member has not confirmed its fence".into())
+}
+
+fn in_doubt(cause: impl std::fmt::Display) -> Error {
+    format!("the change may or may not have been made: {cause}").into()
 }
 
 /// The error of a change that was sent.
@@ -162,7 +218,7 @@ fn failed_change(status: Status) -> Error {
     let is_etcds_refusal = status.code() == Code::Unknown
         && Cause::of(&status).is_some_and(|it| it != Cause::TimedOut);
     if is_retryable(&status) && !is_etcds_refusal {
-        return format!("the change may or may not have been made: {}", reason(&status)).into();
+        return in_doubt(reason(&status));
     }
     ClientError::Refused(status).into()
 }

@@ -129,7 +129,9 @@ pub(super) async fn put(command: Connected<Put>) -> Result {
     };
     let (lease, prev_kv) = (super::upkeep::lease_id(&lease)?, change.prev_kv);
     let request = PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease };
-    let answer: PutResponse = caller.write("KV/Put", request, &change.fences()).await?;
+    let written = caller.write("KV/Put", request, &change.fences()).await;
+    caller.close().await;
+    let answer: PutResponse = written?;
     if change.form.is_json() {
         return json_line(&json::Put {
             header: header(answer.header),
@@ -257,16 +259,18 @@ pub(super) async fn del(command: Connected<Del>) -> Result {
         return caution.check(&mut caller, danger).await;
     }
     let request = DeleteRangeRequest { key, range_end, prev_kv };
-    let answer: DeleteRangeResponse = match (force, in_pages || spare_locks) {
-        (true, false) => caller.write("KV/DeleteRange", request, &fence).await?,
-        (false, false) => guarded::delete(&mut caller, request, &fence).await?,
+    let deleted = match (force, in_pages || spare_locks) {
+        (true, false) => caller.write("KV/DeleteRange", request, &fence).await,
+        (false, false) => guarded::delete(&mut caller, request, &fence).await,
         (_, true) => {
             if !force && !spare_locks {
                 guarded::check(&mut caller, &request).await?;
             }
-            spare::delete(&mut caller, &request, &fence, !force).await?
+            spare::delete(&mut caller, &request, &fence, !force).await
         }
     };
+    caller.close().await;
+    let answer: DeleteRangeResponse = deleted?;
     if form.is_json() {
         let prev_kvs = answer.prev_kvs.iter().map(pair).collect();
         return json_line(&json::Delete {

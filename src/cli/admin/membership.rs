@@ -196,7 +196,7 @@ pub(super) async fn add(command: Connected<Add>) -> Result {
     }
     let request = pb::MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner: *learner };
     let answer: pb::MemberAddResponse =
-        change.caller.write("Cluster/MemberAdd", request, &[]).await?;
+        change.caller.administer("Cluster/MemberAdd", request).await?;
     if let (Some(folder), Some(placed)) = (change.write(update.as_ref())?, &change.placed) {
         return line(format!(
             "Member {name} added. {}\n\n{}",
@@ -240,7 +240,7 @@ pub(super) async fn replace(command: Connected<Replace>) -> Result {
     let replaced = async {
         change.caller.change("Cluster/MemberRemove", pb::MemberRemoveRequest { id }).await?;
         let request = pb::MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner };
-        change.caller.write("Cluster/MemberAdd", request, &[]).await
+        change.caller.administer("Cluster/MemberAdd", request).await
     };
     let answer: pb::MemberAddResponse = replaced.await.map_err(|error| {
         let new = member.map_or_else(|| format!("{name} --peer-urls {}", peer_urls.join(",")), ToString::to_string);

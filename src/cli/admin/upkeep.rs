@@ -82,7 +82,7 @@ pub(super) async fn lease(action: Lease) -> Result {
         Lease::Grant(command) => {
             let (Grant { seconds }, mut caller) = command.open().await?;
             let made: pb::LeaseGrantResponse = caller
-                .write("Lease/LeaseGrant", pb::LeaseGrantRequest { ttl: seconds, id: 0 }, &[])
+                .administer("Lease/LeaseGrant", pb::LeaseGrantRequest { ttl: seconds, id: 0 })
                 .await?;
             line(format!("lease {:016x} granted with TTL({}s)", made.id, made.ttl))
         }

@@ -236,7 +236,7 @@ fn parse_url(text: &str) -> Result<Uri, String> {
 }
 
 /// The host and the port, without a login.
-fn address(url: &Uri) -> &str {
+pub fn address(url: &Uri) -> &str {
     url.authority().and_then(|authority| authority.as_str().rsplit('@').next()).unwrap_or_default()
 }
 

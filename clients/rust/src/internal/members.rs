@@ -7,12 +7,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use http::Uri;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::metadata::MetadataMap;
 use tonic::{Code, Response, Status};
 
 use super::Channel;
@@ -21,13 +20,15 @@ use crate::dial::Connector;
 use crate::error::CLUSTER;
 use crate::link::{Connection, Link, is_from_stray};
 use crate::login::Login;
-use crate::pb::etcd::RangeRequest;
-use crate::route::Dialer;
+use crate::machine::CHECK_AFTER;
+use crate::route::{Dialer, UNRESOLVED};
+use crate::stall::{self, Prober, STAGGER};
+use crate::writer::Writer;
 
 /// How long a healthy member may take to answer a probe, or to name its cluster.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The head start of each endpoint over the next one when all are probed, so that healthy ones are used in turn.
-const PROBE_STAGGER: Duration = Duration::from_millis(50);
+/// A call may wait for a lock, so the time between its checks stays below this.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(1_500);
 
 /// Connections that are opened by their first call. One of them is the current one.
 #[derive(Clone)]
@@ -43,6 +44,7 @@ pub struct Members {
     /// Whether a session also keeps the order of the endpoints.
     pub has_listed_order: bool,
     pub login: Option<Login>,
+    pub(super) writer: Writer,
     /// The last error of each member that has failed, by its index.
     pub failures: BTreeMap<usize, Status>,
 }
@@ -63,7 +65,7 @@ impl Members {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let dialer = Dialer::new(Connector::new(connect));
-        let open = |url| Connection::lazy(dialer.clone(), url, dial_timeout);
+        let open = |url| Connection::lazy(dialer.clone(), url, UNRESOLVED, dial_timeout);
         let connections = urls.into_iter().map(open).collect();
         Members {
             connections,
@@ -74,6 +76,7 @@ impl Members {
             dial_timeout,
             has_listed_order: false,
             login: None,
+            writer: Writer::default(),
             failures: BTreeMap::new(),
         }
     }
@@ -158,8 +161,13 @@ impl Members {
     }
 
     fn reconnected(&self, at: usize) -> Arc<Connection> {
-        Connection::lazy(self.dialer.clone(), self.connections[at].url.clone(), self.dial_timeout)
-            .naming(&self.connections[at].cluster)
+        Connection::lazy(
+            self.dialer.clone(),
+            self.connections[at].url.clone(),
+            UNRESOLVED,
+            self.dial_timeout,
+        )
+        .naming(&self.connections[at].cluster)
     }
 
     /// Records why the current member has failed.
@@ -172,6 +180,49 @@ impl Members {
         probe(self.connections[self.current].clone()).await
     }
 
+    /// Checks the current member, and switches to a healthy one if it has stalled. Returns whether it has switched.
+    /// This lasts for as long as no member is healthy.
+    pub async fn leave_if_stalled(&mut self) -> bool {
+        let winner = self.prober().check(&self.connections[self.current]).await;
+        winner.map(|winner| self.switch_to(&winner)).is_some()
+    }
+
+    fn prober(&self) -> Prober {
+        let (dialer, dial_timeout) = (self.dialer.clone(), self.dial_timeout);
+        let cluster = self.connection().cluster.clone();
+        let open = move |url, address| {
+            let connection = Connection::lazy(dialer.clone(), url, address, dial_timeout);
+            std::future::ready(Ok(connection.naming(&cluster))).boxed()
+        };
+        let mut urls = self.urls();
+        urls.rotate_left(self.current);
+        Prober { dialer: self.dialer.clone(), urls, open: Box::new(open) }
+    }
+
+    fn switch_to(&mut self, winner: &Connection) {
+        self.record_failure(&Status::deadline_exceeded("it has stalled"));
+        self.connections[self.current] = self.reconnected(self.current);
+        let at = self.connections.iter().position(|it| it.url == winner.url);
+        self.current = at.expect("only the endpoints are probed");
+        self.connections[self.current] = winner.naming(&self.connection().cluster);
+        self.is_admitted = false;
+    }
+
+    /// Waits beside a call until the current member has stalled, and returns a healthy one. The first check is after
+    /// `patience`.
+    fn stall(&self, mut patience: Duration) -> impl Future<Output = Arc<Connection>> + use<> {
+        let (prober, own) = (self.prober(), self.connections[self.current].clone());
+        async move {
+            loop {
+                sleep(patience).await;
+                if let Some(winner) = prober.check(&own).await {
+                    return winner;
+                }
+                patience = MAX_CHECK_INTERVAL.min(2 * patience).max(patience);
+            }
+        }
+    }
+
     /// Probes all members at once, over new connections, and switches to the next healthy one. Returns whether
     /// there is one.
     pub async fn switch_to_healthy(&mut self) -> bool {
@@ -180,7 +231,7 @@ impl Members {
         let probes = order.zip(0..).map(|(at, rank)| {
             let connection = self.reconnected(at);
             async move {
-                sleep(PROBE_STAGGER * rank).await;
+                sleep(STAGGER * rank).await;
                 (at, probe(connection.clone()).await.map(|()| connection))
             }
         });
@@ -199,8 +250,8 @@ impl Members {
         false
     }
 
-    /// Tries `call` at each member in turn, each time for `attempt`. It must be harmless to repeat. Returns the first
-    /// answer that is not retryable, or `None` once all members were tried and `limit` has passed.
+    /// Tries `call` at each member in turn, each time for `attempt` or until it stalls. It must be harmless to repeat.
+    /// Returns the first answer that is not retryable, or `None` once all members were tried and `limit` has passed.
     pub async fn repeat<T, F: Future<Output = Result<Response<T>, Status>>>(
         &mut self,
         attempt: Duration,
@@ -210,14 +261,23 @@ impl Members {
         let started_at = Instant::now();
         let mut failures = 0;
         let mut logged_in_again = false;
+        let mut patience = CHECK_AFTER;
         loop {
-            let mut tried = match self.admit(attempt).await {
-                Ok(()) => within(attempt, call(self.channel())).await,
-                Err(status) => Err(status),
+            let stall = Box::pin(self.stall(patience));
+            let tried = tokio::select! {
+                biased;
+                tried = self.try_current(attempt, &call) => Ok(tried),
+                winner = stall => Err(winner),
             };
-            if self.is_admitted && tried.as_ref().is_err_and(is_from_stray) {
-                tried = within(attempt, call(self.channel())).await;
-            }
+            let tried = match tried {
+                Ok(tried) => tried,
+                Err(winner) => {
+                    self.switch_to(&winner);
+                    // A call that is only slow, as on a slow link, soon gets its whole attempt.
+                    patience *= 2;
+                    continue;
+                }
+            };
             match tried {
                 Err(status) if is_retryable(&status) => self.record_failure(&status),
                 answer => return Some(answer.map(Response::into_inner)),
@@ -233,6 +293,20 @@ impl Members {
             sleep(Members::RETRY_PAUSE).await;
         }
     }
+
+    async fn try_current<T, F: Future<Output = Result<T, Status>>>(
+        &mut self,
+        attempt: Duration,
+        call: impl Fn(Channel) -> F,
+    ) -> Result<T, Status> {
+        self.admit(attempt).await?;
+        match within(attempt, call(self.channel())).await {
+            Err(status) if self.is_admitted && is_from_stray(&status) => {
+                within(attempt, call(self.channel())).await
+            }
+            tried => tried,
+        }
+    }
 }
 
 /// The URL without the slash of its empty path.
@@ -240,18 +314,11 @@ fn endpoint(url: &Uri) -> String {
     url.to_string().trim_end_matches('/').to_owned()
 }
 
-/// Succeeds if the member reaches its leader. That it has one is not enough: the link may work one way only. A
-/// member checks the caller after it has asked the leader, so this needs no login.
+/// A probe with a time limit. A member that is overloaded passes it, because it has answered.
 async fn probe(connection: Arc<Connection>) -> Result<(), Status> {
-    let link = Link { connection, login: None };
-    let request =
-        RangeRequest { key: "holdfast".into(), count_only: true, ..RangeRequest::default() };
-    let read = link.unary::<_, ()>("/etcdserverpb.KV/Range", request, MetadataMap::new());
-    match within(PROBE_TIMEOUT, read).await {
-        Err(status) if is_retryable(&status) && status.code() != Code::ResourceExhausted => {
-            Err(status)
-        }
-        _ => Ok(()),
+    match within(PROBE_TIMEOUT, stall::probe(&connection)).await {
+        Err(status) if status.code() == Code::ResourceExhausted => Ok(()),
+        probed => probed,
     }
 }
 

@@ -6,10 +6,12 @@
 mod channel;
 mod home;
 mod members;
+mod writes;
 
 pub use self::channel::Channel;
 pub use self::home::{Clusters, Successor, conflict};
 pub use self::members::{Members, is_learner_error, is_retryable, within};
+pub use self::writes::Unwritten;
 pub use crate::config::TWO_PASSWORDS;
 pub use crate::error::{CLUSTER, NO_USER, root_cause};
 pub use crate::login::{Login, TOKEN};

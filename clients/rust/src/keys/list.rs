@@ -12,13 +12,14 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::pb::etcd::{RangeRequest, RangeResponse};
 use crate::pb::holdfast::Reason;
+use crate::work::note_result;
 
 /// The number of keys in a page follows their size and the speed of the link.
 const MAX_PAGE_KEYS: i64 = 10_000;
 const MAX_PAGE_BYTES: u128 = 2 << 20;
 /// Below this, the time of a page is mostly latency, which a smaller one would not cure.
 const MIN_PAGE_BYTES: u128 = 32 << 10;
-/// Half of the shortest limit for a read.
+/// Short enough that a page which is repeated costs little.
 const PAGE_TIME: Duration = Duration::from_secs(1);
 /// The first page has one key. If that is small, the second has so many, to end most listings.
 const SECOND_PAGE_KEYS: i64 = 128;
@@ -39,7 +40,7 @@ impl Client {
         let prefix = copied(prefix);
         let session = self.session()?.clone();
         let list = async move { Keys { session: &session, holder: None }.list(&prefix).await };
-        let (_, values) = self.session()?.spawn_on_worker(list).join().await??;
+        let (_, values) = note_result(self.session()?.spawn_on_worker(list).join().await?)?;
         Ok(values)
     }
 }
@@ -114,6 +115,6 @@ impl Keys<'_> {
     }
 
     pub(super) async fn page(self, request: RangeRequest) -> Result<RangeResponse, Error> {
-        self.call("/etcdserverpb.KV/Range", Effect::Reads, request).await
+        self.call("/etcdserverpb.KV/Range", Effect::Repeatable, request).await
     }
 }

@@ -39,7 +39,8 @@ const GUARDED_DELETE: &str = "/holdfast.v1.Keys/DeleteRange";
 const MAX_NAMED_KEYS: usize = 8;
 
 /// Keys. A call tries the members for [`Config::timeout`](crate::Config::timeout), and then fails with
-/// [`Error::Unavailable`]. A write that was sent is never repeated: see [`Error::is_outcome_unknown`].
+/// [`Error::Unavailable`]. A write is repeated too, and applied at most once. If its time ends first, see
+/// [`Error::is_outcome_unknown`].
 impl Client {
     /// The value of `key`, or `None` if it does not exist.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
@@ -60,7 +61,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] if they include a lock or a record of [`Client::once`], or if the cluster version is below 6.
+    /// [`Error::Refused`] if they include a lock or a record of [`Client::once`].
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64, Error> {
         self.delete_span(GUARDED_DELETE, copied(prefix)).await.map_err(|error| match error {
             Error::Refused { reason, mut message } if !error.is_alarm() => {
@@ -116,7 +117,7 @@ impl Client {
 /// was paused or replaced changes nothing.
 ///
 /// They fail with [`Error::Lost`] if the client knows of a loss, and with [`Error::Stale`] if only the cluster does.
-/// After [`Error::Unavailable`] a write may still take effect while the lock is held, so it is not repeated.
+/// A write that is still unanswered when the lock is lost has an [unknown outcome](Error::is_outcome_unknown).
 ///
 /// ```no_run
 /// # async fn example(hf: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
@@ -147,8 +148,16 @@ impl Grant {
         self.keys()?.transact(txn).await
     }
 
+    /// Changes the value that observers see for this term. A later term starts with
+    /// [`Election::value`](crate::Election::value) again.
+    pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<(), Error> {
+        let (key, value) = (self.places().swap_remove(0).key, copied(value));
+        let request = PutRequest { key, value, ignore_lease: true, ..PutRequest::default() };
+        self.keys()?.call(PUT, Effect::Writes, request).await
+    }
+
     fn keys(&self) -> Result<Keys<'_>, Error> {
-        self.check()?;
+        self.check_fence()?;
         Ok(Keys { session: &self.view.session, holder: Some(self) })
     }
 }
@@ -179,7 +188,7 @@ impl Keys<'_> {
     async fn get(self, key: Bytes) -> Result<Option<Vec<u8>>, Error> {
         // A Range alone takes no fence.
         let request = TxnRequest { success: vec![txn::read(key.clone())], ..TxnRequest::default() };
-        let answer = self.call(TXN, Effect::Reads, request).await;
+        let answer = self.call(TXN, Effect::Repeatable, request).await;
         let mut answer: TxnResponse = answer.map_err(needing("read on the key", &[key]))?;
         match answer.responses.pop().and_then(|operation| operation.response) {
             Some(response_op::Response::ResponseRange(mut range)) => {
@@ -213,7 +222,8 @@ impl Keys<'_> {
         let (request, keys) = txn.into_parts();
         let touched =
             Vec::from_iter(request.compare.iter().map(|it| &it.key).chain(&keys).cloned());
-        let write = self.call::<_, TxnResponse>(TXN, Effect::Writes, request);
+        let effect = if keys.is_empty() { Effect::Repeatable } else { Effect::Writes };
+        let write = self.call::<_, TxnResponse>(TXN, effect, request);
         let answer = self.overwrite(&keys, write, |it| it.succeeded).await;
         Ok(answer.map_err(needing("readwrite on the keys", &touched))?.succeeded)
     }

@@ -21,7 +21,7 @@ use log::Level;
 use tokio::time::{sleep, timeout};
 
 use super::{Keys, PUT, TXN, copied, needing, txn};
-use crate::calls::Effect;
+use crate::calls::{Effect, REVOKE};
 use crate::client::Client;
 use crate::error::Error;
 use crate::flight::locked;
@@ -151,9 +151,8 @@ impl<'a> Keys<'a> {
     async fn turn(self) -> Result<tokio::sync::MutexGuard<'a, Option<i64>>, Error> {
         let mut in_doubt = self.session.published.turn.lock().await;
         if let Some(id) = *in_doubt {
-            // Repeating this is harmless.
-            let (path, request) = ("/etcdserverpb.Lease/LeaseRevoke", LeaseRevokeRequest { id });
-            match self.session.call::<_, ()>(path, Effect::Reads, request, None).await {
+            let request = LeaseRevokeRequest { id };
+            match self.session.call::<_, ()>(REVOKE, Effect::Repeatable, request, None).await {
                 Err(error) if error.reason() != Reason::LeaseNotFound => return Err(error),
                 _ => *in_doubt = None,
             }
@@ -264,8 +263,10 @@ impl Sweeper<'_> {
         let (missing, outdated) = self.judge(batch, &found, lease);
         if !missing.is_empty() {
             let request = LeaseGrantRequest { ttl: TEMPORARY_TTL_SECONDS, id: 0 };
-            let temporary: LeaseGrantResponse =
-                self.keys.call("/etcdserverpb.Lease/LeaseGrant", Effect::Writes, request).await?;
+            let temporary: LeaseGrantResponse = self
+                .keys
+                .call("/etcdserverpb.Lease/LeaseGrant", Effect::Repeatable, request)
+                .await?;
             *in_doubt = Some(temporary.id);
             self.put_each(&missing, temporary.id, |key, _| is_missing(key)).await?;
             *in_doubt = None;
@@ -333,7 +334,7 @@ impl Sweeper<'_> {
         };
         let success = batch.iter().filter(|key| is_doubted(key)).cloned().map(txn::read).collect();
         let request = TxnRequest { compare, success, failure };
-        let answer: TxnResponse = self.keys.call(TXN, Effect::Reads, request).await?;
+        let answer: TxnResponse = self.keys.call(TXN, Effect::Repeatable, request).await?;
         let mut found = BTreeMap::new();
         if answer.succeeded {
             found.extend(batch.iter().map(|key| (key.clone(), Seen { lease, written: None })));

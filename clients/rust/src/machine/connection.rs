@@ -23,7 +23,7 @@ pub(super) struct Connection {
     /// Whether the client needs a session.
     pub is_wanted: bool,
     pub stream: Option<Stream>,
-    /// Since when a request has been waiting without any message from the member.
+    /// Since when a command has been waiting without any message from the member.
     pub expecting_since: Option<Duration>,
     /// How long the latest Open, Attach or Ping has taken.
     pub last_answer_time: Duration,
@@ -41,8 +41,9 @@ pub(super) struct Stream {
     /// That of its attempt.
     pub id: u64,
     pub endpoint: usize,
+    pub adopted_at: Duration,
     pub has_old_password: bool,
-    /// The answer to the open question is late.
+    /// The answer to the open question is late, or the member has stalled.
     pub is_late: bool,
     /// Until then, the client looks for a member that is not stopping.
     pub move_until: Duration,
@@ -162,6 +163,7 @@ impl Machine {
         self.connection.stream = Some(Stream {
             id: attempt.id,
             endpoint: attempt.endpoint,
+            adopted_at: self.now,
             has_old_password: false,
             is_late: false,
             move_until: Duration::ZERO,
@@ -181,7 +183,7 @@ impl Machine {
     }
 
     pub(super) fn receive(&mut self, response: Response) {
-        self.connection.expecting_since = None;
+        self.note_message();
         match response {
             Response::Attached(attached) => self.attached(&attached),
             Response::Renewed(renewed) => self.renewed(renewed.ping_id),
@@ -258,11 +260,11 @@ impl Machine {
     }
 
     /// The stream stays while the client searches for another.
-    fn note_late(&mut self, waited: Duration) {
+    pub(super) fn note_late(&mut self, failure: String) {
         if self.is_closing() && self.status.lease.is_none() {
             return self.finish(Ok(Closed::NoSession));
         }
-        let stream = self.connection.stream.as_mut().expect("it has a question");
+        let stream = self.connection.stream.as_mut().expect("only a stream is late");
         stream.is_late = true;
         match stream.phase {
             Phase::Attaching { .. } => self.search.resume(self.now),
@@ -270,10 +272,7 @@ impl Machine {
         }
         let endpoint = stream.endpoint;
         self.turn_from(endpoint);
-        self.note_failure(
-            endpoint,
-            &Error::Unavailable(format!("no response within {waited:.1?}")),
-        );
+        self.note_failure(endpoint, &Error::Unavailable(failure));
     }
 
     /// Another cluster has replaced this one. The lease is kept, so that the places are left in the usual way if their
@@ -364,8 +363,11 @@ impl Machine {
     }
 
     pub(super) fn note_expectation(&mut self) {
-        let expects =
-            self.requests.expects_answer() || self.status.lease.is_none() || self.has_sent_close();
+        let Connection { is_wanted, closing, .. } = &self.connection;
+        let expects = *is_wanted
+            && (self.requests.expects_answer(self.is_attached())
+                || self.status.lease.is_none()
+                || closing.as_ref().is_some_and(|it| it.give_up_at.is_some()));
         let since = &mut self.connection.expecting_since;
         *since = expects.then(|| since.unwrap_or(self.now));
     }
@@ -386,7 +388,8 @@ impl Machine {
         if let Some(asked_at) = self.asked_at()
             && now >= self.late_after(asked_at)
         {
-            self.note_late(self.late_after(asked_at) - asked_at);
+            let waited = self.late_after(asked_at) - asked_at;
+            self.note_late(format!("no response within {waited:.1?}"));
         }
         let is_attached = self.is_attached();
         let is_ping_due = self.ping_deadline().is_some_and(|at| now >= at);

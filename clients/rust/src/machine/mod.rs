@@ -2,7 +2,7 @@
 //!
 //! The module `session` runs it. This file has its vocabulary and its main step.
 //! `connection` keeps the session renewed, `search` finds its streams, `timing` has the times of both,
-//! `preference` keeps a fleet spread, and `requests` follows each request through its queue:
+//! `checks` notices a stalled member, `preference` keeps a fleet spread, and `requests` follows each request through its queue:
 //!
 //! ```text
 //!            Enter        Granted          a fresh renewal        loss
@@ -18,6 +18,7 @@
 //! - Only Open or Attach is sent before Attached.
 //! - Each place that no request wants is left.
 
+mod checks;
 mod connection;
 mod losses;
 mod preference;
@@ -33,13 +34,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+pub(crate) use self::checks::CHECK_AFTER;
+use self::checks::Checks;
 use self::connection::Connection;
 pub(crate) use self::losses::Unreported;
 use self::preference::Preference;
 use self::requests::Requests;
 use self::search::Search;
-pub(crate) use self::search::{FEWEST_MEMBERS, Need};
-pub(crate) use self::timing::{Grace, with_jitter};
+pub(crate) use self::search::{FEWEST_MEMBERS, MAX_PROXIED_ATTEMPTS, Need};
+pub(crate) use self::timing::{Grace, PROXIED_ANSWER_TIME, with_jitter};
 use crate::error::{Error, Loss};
 use crate::pb::holdfast::{session_request, session_response};
 
@@ -62,7 +65,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// How long one member may take, so that a call has time to try another.
+    /// How long one member may take to connect, so that a call has time to try another.
     pub(crate) fn patience(&self) -> Duration {
         (self.timeout / 5 * 2).clamp(Duration::from_secs(2), Duration::from_secs(3600))
     }
@@ -116,6 +119,10 @@ pub enum Event {
     Connected(u64),
     /// A message on the stream of this attempt.
     Received(u64, session_response::Response),
+    /// An empty message there.
+    Heartbeat(u64),
+    /// The end of an [`Order::Check`]. If the member has stalled, it has the endpoint of a healthy one.
+    Checked(u64, Option<usize>),
     /// The stream of this attempt has ended, or could not be opened.
     Failed(u64, Error),
     /// As Failed, but the member follows a new leader. So the next attempt is at the same endpoint.
@@ -139,10 +146,12 @@ pub enum Order {
         /// Whether it goes to the client's preferred address, which is one of the first endpoint.
         is_for_preferred: bool,
     },
-    /// End the attempt or its stream. If it `is_silent`, its member has left a renewal unanswered.
+    /// End the attempt or its stream. If it `is_silent`, its member has stalled, or left a renewal unanswered.
     Drop { attempt: u64, is_silent: bool },
     /// Send this on the stream of this attempt. The first one is Open or Attach.
     Send(u64, session_request::Request),
+    /// Find out whether the member of this attempt has stalled, and answer with [`Event::Checked`] unless it is dropped.
+    Check(u64),
     /// Report this to the caller of a request.
     Update(Ticket, Update),
 }
@@ -247,6 +256,7 @@ pub struct Machine {
     status: Status,
     connection: Connection,
     search: Search,
+    checks: Checks,
     preference: Preference,
     requests: Requests,
     pub(crate) unreported: Unreported,
@@ -272,6 +282,7 @@ impl Machine {
             status: Status::default(),
             connection: Connection::default(),
             search: Search::default(),
+            checks: Checks::default(),
             preference: Preference::default(),
             requests: Requests::default(),
             unreported: Unreported::default(),
@@ -285,6 +296,9 @@ impl Machine {
     pub fn step(&mut self, now: Duration, event: Event) -> Vec<Order> {
         self.now = self.now.max(now);
         self.expire_requests();
+        if matches!(event, Event::Enter(..) | Event::Leave(_) | Event::Relax(..) | Event::Close) {
+            self.note_command();
+        }
         match event {
             Event::Tick => {}
             Event::Start => self.start(),
@@ -304,6 +318,8 @@ impl Machine {
                     self.receive(response);
                 }
             }
+            Event::Heartbeat(attempt) => self.note_heartbeat(attempt),
+            Event::Checked(attempt, winner) => self.checked(attempt, winner),
             Event::Failed(attempt, error) => self.failed(attempt, error, false),
             Event::Moved(attempt, error) => self.failed(attempt, error, true),
             Event::Stopping(attempt) => self.asked_to_move(attempt),
@@ -314,6 +330,7 @@ impl Machine {
         self.advance_requests();
         self.advance_search();
         self.note_expectation();
+        self.advance_checks();
         std::mem::take(&mut self.orders)
     }
 
@@ -327,7 +344,7 @@ impl Machine {
     /// The time at which the machine needs an [`Event::Tick`], unless another event comes first.
     pub fn deadline(&self) -> Option<Duration> {
         let each = [self.connection_deadline(), self.search.deadline(), self.requests_deadline()];
-        each.into_iter().flatten().min()
+        each.into_iter().flatten().chain(self.check_deadline()).min()
     }
 
     /// The state of the session after the last step.

@@ -111,8 +111,9 @@ impl Requests {
     }
 
     /// Whether a command has had no answer at all. A waiter that is queued has had one.
-    pub(super) fn expects_answer(&self) -> bool {
+    pub(super) fn expects_answer(&self, is_attached: bool) -> bool {
         !(self.window.is_empty() && self.leaving.is_empty() && self.relaxing.is_empty())
+            || !is_attached && !self.unsent.is_empty()
     }
 
     /// The ids of the requests whose grants are complete: no Relax is open.
@@ -375,16 +376,19 @@ impl Machine {
                     Some(_) => self.displace(ticket, Loss::new(Cause::Removed)),
                 }
             }
-            Response::Lost(lost) => match (self.named(lost.id), lost.id, Loss::reported(lost)) {
-                (Some(ticket), _, loss) => self.displace(ticket, loss),
-                (None, id, loss) => {
-                    if let Some(Leaving { caller: Some((_, known)), .. }) =
-                        self.requests.leaving.get_mut(&id)
-                    {
+            Response::Lost(lost) => {
+                let (id, loss) = (lost.id, Loss::reported(lost));
+                // Each Attach repeats the recent removals by force, also of requests that have left since.
+                if let Some(&ticket) = self.requests.tickets.get(&id) {
+                    self.note_reported(id);
+                    self.displace(ticket, loss);
+                } else if let Some(leaving) = self.requests.leaving.get_mut(&id) {
+                    if let Some((_, known)) = &mut leaving.caller {
                         known.get_or_insert(loss);
                     }
+                    self.note_reported(id);
                 }
-            },
+            }
             Response::Busy(busy) => {
                 let Some(ticket) = self.unplace_waiter(busy.id) else { return };
                 let busy = Busy { name: busy.name, holder: busy.holder, position: busy.position };

@@ -22,7 +22,7 @@ use crate::pb::holdfast::session_request::{Attach, Request};
 /// The size of the smallest cluster that outlasts a member. Fewer addresses may be proxies.
 pub(crate) const FEWEST_MEMBERS: usize = 3;
 /// So many attempts may run at proxies, which give some of them to a member that hangs.
-const MAX_PROXIED_ATTEMPTS: usize = 8;
+pub(crate) const MAX_PROXIED_ATTEMPTS: usize = 8;
 /// A client that finds no other member in this time stays with one that stops.
 pub(super) const MOVE_TIME: Duration = Duration::from_secs(5);
 
@@ -52,6 +52,8 @@ impl Need {
 pub(super) struct Search {
     /// The number of addresses behind the endpoints, if that is known.
     pub addresses: usize,
+    /// The endpoints whose members have stalled lately.
+    avoided: Vec<usize>,
     need: Option<Need>,
     began_at: Duration,
     /// The failures since the last backoff.
@@ -62,6 +64,8 @@ pub(super) struct Search {
     next_at: Option<Duration>,
     /// The index of the endpoint that has the next turn.
     turn: usize,
+    /// Whether that was chosen, so that it has the turn even if it is avoided.
+    is_turn_given: bool,
     /// Whether the preferred address goes before that.
     tries_preferred: bool,
     last_id: u64,
@@ -109,12 +113,21 @@ impl Search {
     }
 
     pub fn give_turn_to(&mut self, endpoint: usize) {
-        (self.turn, self.tries_preferred) = (endpoint, false);
+        (self.turn, self.is_turn_given, self.tries_preferred) = (endpoint, true, false);
     }
 
     /// Whether an attempt to move runs, and another is due after it.
     pub fn is_moving(&self) -> bool {
         self.need == Some(Need::Move) && !self.attempts.is_empty() && self.next_at.is_some()
+    }
+
+    pub fn has(&self, id: u64) -> bool {
+        self.attempts.iter().any(|attempt| attempt.id == id)
+    }
+
+    /// The latest attempt that still runs, and when it was dialled.
+    pub fn newest(&self) -> Option<(u64, Duration)> {
+        self.attempts.last().map(|attempt| (attempt.id, attempt.dialled_at))
     }
 
     fn has_racers(&self) -> bool {
@@ -135,6 +148,14 @@ impl Machine {
     /// Gives the machine the number of addresses behind its endpoints.
     pub(crate) fn set_addresses(&mut self, count: usize) {
         self.search.addresses = count;
+    }
+
+    pub(crate) fn set_avoided(&mut self, endpoints: Vec<usize>) {
+        self.search.avoided = endpoints;
+    }
+
+    pub(super) fn may_be_proxied(&self) -> bool {
+        self.addresses() < FEWEST_MEMBERS
     }
 
     fn addresses(&self) -> usize {
@@ -167,16 +188,22 @@ impl Machine {
 
     /// Lets the search begin at another member than that of `endpoint`.
     pub(super) fn turn_from(&mut self, endpoint: usize) {
-        self.search.turn = endpoint + 1;
+        (self.search.turn, self.search.is_turn_given) = (endpoint + 1, false);
         self.search.tries_preferred = self.preference.begins_search();
     }
 
-    /// The next in turn among the endpoints that the fewest attempts occupy.
+    /// The next in turn among the endpoints that the fewest attempts occupy. Those that are avoided end a round.
     fn next_endpoint(&mut self) -> usize {
         let count = self.settings.endpoints.len();
-        let running = |turn: &usize| self.occupying().filter(|it| it.endpoint == *turn).count();
+        let is_given = std::mem::take(&mut self.search.is_turn_given);
+        let Search { avoided, failures, .. } = &self.search;
+        let is_end = failures + self.occupying().count() + avoided.len() >= count;
+        let rank = |turn: &usize| {
+            let running = self.occupying().filter(|it| it.endpoint == *turn).count();
+            (running, !is_given && avoided.contains(turn) != is_end)
+        };
         let turns = (0..count).map(|step| (self.search.turn + step) % count);
-        let chosen = turns.min_by_key(running).expect("a session has an endpoint");
+        let chosen = turns.min_by_key(rank).expect("a session has an endpoint");
         self.search.turn = chosen + 1;
         chosen
     }
@@ -217,7 +244,7 @@ impl Machine {
             self.note_failure(slow.endpoint, &silence());
         }
         let addresses = self.addresses();
-        let most = if addresses < FEWEST_MEMBERS { MAX_PROXIED_ATTEMPTS } else { addresses };
+        let most = if self.may_be_proxied() { MAX_PROXIED_ATTEMPTS } else { addresses };
         if need == Need::Move && self.search.begun + 1 >= addresses {
             return;
         }

@@ -12,8 +12,9 @@ use super::Machine;
 
 /// A longer TTL counts as this one, so that a waiter still notices a member that hangs.
 const MAX_CLOCK_TTL: Duration = Duration::from_secs(60);
-/// While a request has had no answer at all, a renewal probes the member this often, and has this long for its answer.
-const PROBE_TIME: Duration = Duration::from_secs(2);
+/// A proxy may give each call to another member, so a check proves nothing there. While a command has had no answer at
+/// all, a renewal tests the stream this often instead, and has this long for its answer. So has a Close anywhere.
+pub(crate) const PROXIED_ANSWER_TIME: Duration = Duration::from_secs(2);
 /// The time for an attempt to connect, and again for its answer. In a reconnect storm, a whole fleet waits in the
 /// members' queues. If each client gave up before its turn, the members would serve only connections that have closed.
 pub(super) const ATTEMPT_TIME: Duration = Duration::from_secs(60);
@@ -116,9 +117,12 @@ impl Machine {
     pub(super) fn renewal_after(&self, confirmed_at: Duration) -> Duration {
         let usual =
             confirmed_at + self.renewal_interval().saturating_sub(self.connection.ping_jitter);
-        let Some(since) = self.connection.expecting_since else { return usual };
-        let probe = (since + PROBE_TIME / 2).max(confirmed_at + PROBE_TIME);
-        usual.min(probe)
+        match self.connection.expecting_since.filter(|_| self.may_be_proxied()) {
+            Some(since) => {
+                usual.min((since + PROXIED_ANSWER_TIME / 2).max(confirmed_at + PROXIED_ANSWER_TIME))
+            }
+            None => usual,
+        }
     }
 
     /// When the answer to a question is late. A cluster that was slow before gets twice its last time.
@@ -132,9 +136,10 @@ impl Machine {
         let grown = most.min(2 * self.connection.last_answer_time);
         let limit = self.settings.answer_timeout.unwrap_or(self.clock_ttl() / 6);
         let usual = asked_at.saturating_add(limit.max(grown));
-        let may_probe = self.settings.answer_timeout.is_none() || self.is_closing();
-        match self.connection.expecting_since.filter(|_| may_probe) {
-            Some(since) => usual.min(asked_at.max(since) + PROBE_TIME.max(grown)),
+        let is_hurried =
+            self.may_be_proxied() && self.settings.answer_timeout.is_none() || self.is_closing();
+        match self.connection.expecting_since.filter(|_| is_hurried) {
+            Some(since) => usual.min(asked_at.max(since) + PROXIED_ANSWER_TIME.max(grown)),
             None => usual,
         }
     }

@@ -1,7 +1,6 @@
 //! The calls with which a member keeps the record of one hold, through outages.
 //!
-//! Unlike other writes, these are repeated after an unknown outcome, because the member recognizes a repetition. The
-//! caller ends that by dropping the future.
+//! They need no number, because the member recognizes a repetition. The caller ends them by dropping the future.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -125,7 +124,8 @@ impl Store {
         loop {
             let holder = matches!(phase, Phase::Starting { .. })
                 .then(|| (self.grant.clone(), Default::default()));
-            let error = match session.call(path, Effect::Writes, request.clone(), holder).await {
+            let error = match session.call(path, Effect::Repeatable, request.clone(), holder).await
+            {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(error @ (Error::Stale | Error::Lost(_) | Error::Closed)) => return Err(error),
                 Err(error) => error,

@@ -69,7 +69,7 @@ pub async fn find_success(
     let read = async move {
         let mut backoff = Backoff::default();
         loop {
-            match reader.call(BEGIN, Effect::Reads, request.clone(), None).await {
+            match reader.call(BEGIN, Effect::Repeatable, request.clone(), None).await {
                 Err(error) if error.may_pass() && wait.is_zero() => return Err(error),
                 Err(error) if error.may_pass() => backoff.pause().await,
                 Err(error) if error.reason() == Reason::ClusterVersion => return Err(error),

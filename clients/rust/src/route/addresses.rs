@@ -11,6 +11,7 @@ use tonic::Status;
 
 use crate::dial::is_secure;
 use crate::flight::{Flight, locked};
+use crate::stall::{Avoided, Member};
 
 /// If DNS takes longer, its previous answer is used.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
@@ -27,6 +28,7 @@ pub struct Addresses {
     tried: Mutex<VecDeque<SocketAddr>>,
     /// That of the session's first stream.
     first_reached: OnceLock<SocketAddr>,
+    pub(crate) avoided: Avoided,
 }
 
 #[derive(Default)]
@@ -48,8 +50,12 @@ pub fn with_default_port(url: &Uri, failure: String) -> String {
 }
 
 impl Addresses {
-    pub fn new(has_listed_order: bool) -> Addresses {
-        Addresses { order: (!has_listed_order).then(RandomState::new), ..Addresses::default() }
+    pub(crate) fn new(has_listed_order: bool, avoided: Avoided) -> Addresses {
+        Addresses {
+            order: (!has_listed_order).then(RandomState::new),
+            avoided,
+            ..Addresses::default()
+        }
     }
 
     /// Puts endpoints or addresses into this client's order, which is the same each time.
@@ -65,6 +71,16 @@ impl Addresses {
         let Some(Name { known, .. }) = names.get(&host_and_port(url)) else { return 1 };
         let ipv4 = known.iter().filter(|it| it.is_ipv4()).count();
         ipv4.max(known.len() - ipv4).max(1)
+    }
+
+    /// Identifies the member at an `address` of `url`, which may be [`UNRESOLVED`] if `url` has only one.
+    pub(crate) fn member(&self, url: &Uri, address: SocketAddr) -> Member {
+        (url.to_string(), (self.count(url) > 1).then_some(address))
+    }
+
+    /// Whether that member has stalled lately.
+    pub fn is_avoided(&self, url: &Uri, address: SocketAddr) -> bool {
+        self.avoided.contains(&self.member(url, address))
     }
 
     /// The latest answer for the name of `url`, in no particular order.
@@ -121,6 +137,7 @@ impl Addresses {
         let (mut addresses, tried) = (known(), locked(&self.tried));
         self.arrange(&mut addresses);
         addresses.sort_by_key(|address| tried.iter().position(|it| it == address));
+        addresses.sort_by_cached_key(|address| self.is_avoided(url, *address));
         Ok(addresses)
     }
 }
@@ -135,7 +152,7 @@ mod tests {
         let known: [SocketAddr; 5] = known.map(|it| it.parse().unwrap());
         let url = Uri::from_static("http://members:1");
         let preferred = (0..300).map(|_| {
-            let addresses = Addresses::new(false);
+            let addresses = Addresses::new(false, Avoided::default());
             locked(&addresses.names).entry(host_and_port(&url)).or_default().known = known.into();
             addresses.note_reached(known[0]);
             let first = addresses.preferred(&url).unwrap();

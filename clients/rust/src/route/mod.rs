@@ -30,7 +30,8 @@ use crate::error::Error;
 use crate::flight::{Flight, locked};
 use crate::link::{Connection, ETCD};
 use crate::machine::FEWEST_MEMBERS;
-use crate::session::Session;
+use crate::session::{Clock, Session};
+use crate::stall::Avoided;
 use crate::tasks::Task;
 
 /// After enough answers, the start waits for the others for the timeout divided by this.
@@ -67,6 +68,8 @@ struct State {
     census: Flight<Result<(), Status>>,
     /// Connections for the next attempts of the session: those of the census, or one at a member without a leader.
     unused: Vec<Arc<Connection>>,
+    /// The healthy member of a check, for the next attempt at its endpoint.
+    winner: Option<Arc<Connection>>,
     inquiry: Option<(Arc<Inquiry>, Task<()>)>,
     /// Whether the latest inquiry has failed, and no connection has reached another cluster since.
     has_failed_inquiry: bool,
@@ -77,8 +80,8 @@ struct State {
 }
 
 impl Route {
-    pub fn new(connector: Connector, has_listed_order: bool) -> Route {
-        let addresses = Arc::new(Addresses::new(has_listed_order));
+    pub fn new(connector: Connector, has_listed_order: bool, clock: Clock) -> Route {
+        let addresses = Arc::new(Addresses::new(has_listed_order, Avoided::new(clock)));
         Route { dialer: Dialer { connector, addresses }, state: Mutex::default() }
     }
 
@@ -113,7 +116,14 @@ impl Route {
 
     /// Closes the connections that no attempt has taken.
     pub fn close_unused(&self) {
-        locked(&self.state).unused.clear();
+        let mut state = locked(&self.state);
+        state.unused.clear();
+        state.winner = None;
+    }
+
+    /// Keeps the connection that has won a check for the session's next attempt.
+    pub fn offer(&self, winner: Arc<Connection>) {
+        locked(&self.state).winner = Some(winner);
     }
 
     /// Stops the inquiry, if one is running.
@@ -129,6 +139,11 @@ pub(crate) fn silent() -> Status {
 impl Session {
     pub fn count_addresses(&self) -> usize {
         self.urls().iter().map(|url| self.route.dialer.addresses.count(url)).sum()
+    }
+
+    /// Whether the addresses may be proxies, and not members.
+    pub fn may_be_proxied(&self) -> bool {
+        self.count_addresses() < FEWEST_MEMBERS
     }
 
     pub async fn connect(
@@ -172,14 +187,17 @@ impl Session {
         let Purpose::Session { attempt, except, is_for_preferred, .. } = purpose else {
             return dialer.at_any(url, open).await.map(Arc::new);
         };
+        let may_take =
+            |it: &mut Arc<Connection>| it.url == *url && !is_for_preferred && except.is_none();
+        if let Some(winner) = locked(&self.route.state).winner.take_if(may_take) {
+            return Ok(winner);
+        }
         let mut addresses = dialer.look_up(url).await?;
         let only = dialer.addresses.preferred(url).filter(|_| is_for_preferred);
         addresses.retain(|it| Some(*it) != except && only.is_none_or(|only| only == *it));
         // Otherwise all attempts at one name would gather at its member that hangs.
         let taken = self.addresses_of_attempts();
-        if self.count_addresses() >= FEWEST_MEMBERS
-            && addresses.iter().any(|it| !taken.contains(it))
-        {
+        if !self.may_be_proxied() && addresses.iter().any(|it| !taken.contains(it)) {
             addresses.retain(|it| !taken.contains(it));
         }
         let fits =
@@ -201,7 +219,7 @@ impl Session {
     /// Keeps a connection on which a member without a leader has refused the session, so that an outage does not cost
     /// a handshake for each round. Only one is kept, and none to a proxy, because it may always lead to the same member.
     pub fn keep_leaderless(&self, connection: &Arc<Connection>) {
-        let is_direct = self.count_addresses() >= FEWEST_MEMBERS;
+        let is_direct = !self.may_be_proxied();
         let unused = &mut locked(&self.route.state).unused;
         if is_direct && unused.is_empty() {
             unused.push(connection.clone());

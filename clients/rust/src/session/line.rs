@@ -8,10 +8,10 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-use super::{Core, Session};
+use super::{Checked, Core, Session};
 use crate::error::{CLUSTER, Error};
 use crate::flight::locked;
-use crate::link::{Connection, LOGIN_EXPIRED, Link, with_token};
+use crate::link::{Connection, LOGIN_EXPIRED, Link, for_stream};
 use crate::login::{Login, Token};
 use crate::machine::{Event, Need};
 use crate::pb::holdfast::session_response::Response;
@@ -36,6 +36,7 @@ pub(super) struct Attempt {
     pub endpoint: usize,
     pub need: Need,
     pub is_for_preferred: bool,
+    pub checked: Arc<Checked>,
 }
 
 /// An attempt that has a connection.
@@ -76,11 +77,20 @@ pub(super) struct Kept {
 impl Session {
     /// Passes the attempt's progress and messages to the machine, until it fails or is aborted.
     pub(super) async fn run_attempt(self: &Arc<Self>, attempt: Attempt, requests: Requests) {
-        let Attempt { id, need, .. } = attempt;
+        tokio::select! {
+            biased;
+            () = self.run_line(&attempt, requests) => {}
+            never = self.run_checks(attempt.id, attempt.endpoint, &attempt.checked) => match never {},
+        }
+    }
+
+    async fn run_line(self: &Arc<Self>, attempt: &Attempt, requests: Requests) {
+        let Attempt { id, need, .. } = *attempt;
         let mut line = match Box::pin(self.connect_line(attempt)).await {
             Ok(line) => line,
             Err(status) => return self.handle(Event::Failed(id, Error::from_status(&status))),
         };
+        attempt.checked.connection.send_replace(Some(line.link.connection.clone()));
         let event = match self.choose_token(&mut line).await {
             // The present stream keeps its connection.
             Err(status) if need == Need::Login => Event::Failed(id, Error::from_status(&status)),
@@ -94,8 +104,8 @@ impl Session {
         self.handle(event);
     }
 
-    async fn connect_line(self: &Arc<Self>, attempt: Attempt) -> Result<Line, Status> {
-        let Attempt { id, endpoint, need, is_for_preferred } = attempt;
+    async fn connect_line(self: &Arc<Self>, attempt: &Attempt) -> Result<Line, Status> {
+        let Attempt { id, endpoint, need, is_for_preferred, .. } = *attempt;
         let urls = self.urls();
         let url = &urls[endpoint % urls.len()];
         let (login, token, present, kept) = {
@@ -170,7 +180,7 @@ impl Session {
     }
 
     fn metadata(&self, token: &Token) -> MetadataMap {
-        let mut metadata = with_token(MetadataMap::new(), token);
+        let mut metadata = for_stream(token);
         if self.count_addresses() > 1 {
             metadata.insert(CAN_MOVE, AsciiMetadataValue::from_static("1"));
         }
@@ -204,9 +214,12 @@ impl Session {
             opening.await?
         };
         while let Some(message) = responses.next().await {
-            // The messages of a later release are empty here.
-            let Some(response) = message?.response else { continue };
-            let mut core = self.core();
+            let (response, mut core) = (message?.response, self.core());
+            // The messages of a later release are empty here too.
+            let Some(response) = response else {
+                self.step(&mut core, Event::Heartbeat(line.id));
+                continue;
+            };
             if let Response::Move(_) = response {
                 self.step_search(&mut core, Event::Stopping(line.id));
                 continue;

@@ -46,7 +46,7 @@ impl Session {
     }
 
     /// Waits until all reports are sent or given up.
-    pub async fn reported(&self) {
+    async fn reported(&self) {
         _ = self.is_reporting.subscribe().wait_for(|it| !*it).await;
     }
 

@@ -3,6 +3,7 @@
 //! Guards and the session's task both step the machine, under one mutex that also covers reading the clock. So a
 //! guard never has to wait for the task to see that its time is over. A forked child never touches that mutex.
 
+mod checks;
 mod drain;
 mod line;
 mod losses;
@@ -23,10 +24,11 @@ use http::Uri;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 
+use self::checks::Checked;
 use self::drain::outlasts_drain;
 use self::line::{Attempt, Lines, Requests};
 use self::waits::{Reads, Waits};
-use crate::calls::Calls;
+use crate::calls::{Calls, revoke};
 use crate::dial::Connector;
 use crate::error::Error;
 use crate::events::{Events, Reporter};
@@ -40,10 +42,11 @@ use crate::machine::{
 use crate::password::Password;
 use crate::pb::holdfast::SessionRequest;
 use crate::pb::holdfast::session_request::Request;
-use crate::route::Route;
+use crate::route::{Route, UNRESOLVED};
 use crate::state::SharedState;
 use crate::work::Origin;
 use crate::worker::Worker;
+use crate::writer::Writer;
 
 /// Timers stand still while the system is suspended, so the task reads the clock at least this often.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
@@ -83,6 +86,7 @@ pub(crate) struct Session {
     pub link: watch::Sender<Option<Link>>,
     pub route: Route,
     pub calls: Mutex<Calls>,
+    pub writer: Writer,
     /// Started by its first use, and dropped when the client is closed.
     pub worker: Mutex<Option<Arc<Worker>>>,
     pub published: Published,
@@ -93,6 +97,8 @@ pub(crate) struct Session {
     is_closing: watch::Sender<bool>,
     /// Whether losses wait for their report, or for its answer.
     is_reporting: watch::Sender<bool>,
+    /// Whether the last calls after a close are over.
+    has_ended: watch::Sender<bool>,
     /// Unlike the id of the process, this is read without a system call.
     forks: forkguard::Guard,
     core: Mutex<Core>,
@@ -121,6 +127,7 @@ struct Running {
     outgoing: mpsc::UnboundedSender<SessionRequest>,
     abort: AbortHandle,
     address: Option<SocketAddr>,
+    checked: Arc<Checked>,
 }
 
 impl Core {
@@ -137,7 +144,8 @@ impl Core {
 
 impl Session {
     pub fn new(mut setup: Setup, runtime: Handle) -> Arc<Session> {
-        let route = Route::new(setup.connector.clone(), setup.has_listed_order);
+        let route =
+            Route::new(setup.connector.clone(), setup.has_listed_order, setup.clock.clone());
         (setup.settings.endpoints, setup.urls) =
             route.arrange(setup.settings.endpoints, setup.urls);
         let own = setup.login.clone().map(|(user, password)| Login::with_password(user, password));
@@ -166,12 +174,14 @@ impl Session {
             link: watch::Sender::default(),
             worker: Mutex::default(),
             calls: Mutex::default(),
+            writer: Writer::default(),
             published: Published::default(),
             events: Events::default(),
             reads: Mutex::default(),
             is_draining: watch::Sender::default(),
             is_closing: watch::Sender::default(),
             is_reporting: watch::Sender::default(),
+            has_ended: watch::Sender::default(),
             forks: forkguard::Guard::default(),
             core: Mutex::new(core),
             wake: Notify::new(),
@@ -329,8 +339,15 @@ impl Session {
 
     /// A step whose event may start or continue a search. A lookup may have found more addresses since the last one.
     fn step_search(&self, core: &mut Core, event: Event) {
-        core.machine.set_addresses(self.count_addresses());
+        self.describe_addresses(core);
         self.step(core, event);
+    }
+
+    fn describe_addresses(&self, core: &mut Core) {
+        let (urls, addresses) = (self.urls(), &self.route.dialer.addresses);
+        let avoided = (0..urls.len()).filter(|at| addresses.is_avoided(&urls[*at], UNRESOLVED));
+        core.machine.set_avoided(avoided.collect());
+        core.machine.set_addresses(self.count_addresses());
     }
 
     fn step(&self, core: &mut Core, event: Event) {
@@ -367,11 +384,14 @@ impl Session {
             Order::Dial { attempt: id, endpoint, need, is_for_preferred } => {
                 let (outgoing, requests) = mpsc::unbounded_channel();
                 let (abort, registration) = AbortHandle::new_pair();
-                core.running.insert(id, Running { outgoing, abort, address: None });
-                let attempt = Attempt { id, endpoint, need, is_for_preferred };
+                let checked = Arc::new(Checked::default());
+                let attempt =
+                    Attempt { id, endpoint, need, is_for_preferred, checked: checked.clone() };
+                core.running.insert(id, Running { outgoing, abort, address: None, checked });
                 core.unstarted.push((attempt, requests, registration));
             }
             Order::Send(attempt, request) => core.send(attempt, request),
+            Order::Check(attempt) => core.running[&attempt].checked.is_ordered.notify_one(),
             Order::Drop { attempt, is_silent } => {
                 core.running.remove(&attempt).expect("it was dialled").abort.abort();
                 if let Some((_, left)) = core.lines.present.take_if(|(id, _)| *id == attempt) {
@@ -413,13 +433,11 @@ impl Session {
             let (unstarted, obstacles, sleep) = {
                 let mut core = self.core();
                 if core.machine.is_searching() {
-                    core.machine.set_addresses(self.count_addresses());
+                    self.describe_addresses(&mut core);
                 }
                 self.step(&mut core, Event::Tick);
                 if core.machine.status().closed.is_some() {
-                    locked(&self.calls).shared = None;
                     core.lines = Lines::default();
-                    *locked(&self.worker) = None;
                     self.route.end_inquiry();
                     self.route.close_unused();
                     break;
@@ -446,7 +464,25 @@ impl Session {
             }
         }
         drop((attempts, rotation, lookups));
-        self.finish_reports(reporting.next()).await;
+        tokio::join!(biased; self.finish_calls(), self.finish_reports(reporting.next()));
+        self.has_ended.send_replace(true);
+    }
+
+    /// Revokes the writer's lease, if possible where the session has just been closed, and ends the thread of the calls.
+    async fn finish_calls(&self) {
+        let of_session = self.core().report_link.clone().map(|link| link.connection);
+        let of_calls = locked(&self.calls).shared.take().map(|(connection, _)| connection);
+        let is_reachable = matches!(self.status.borrow().closed, Some(Ok(_)));
+        if let Some(connection) = of_session.or(of_calls).filter(|_| is_reachable) {
+            Box::pin(revoke(&self.writer, &Link { connection, login: self.login() })).await;
+        }
+        *locked(&self.worker) = None;
+    }
+
+    /// Waits until a client that is closed has made its last calls, or its runtime has ended.
+    pub async fn ended(&self) {
+        let mut has_ended = self.has_ended.subscribe();
+        _ = self.spawn(async move { drop(has_ended.wait_for(|it| *it).await) }).join().await;
     }
 }
 
@@ -472,7 +508,8 @@ mod tests {
         client.session().unwrap().route.follow("1-1");
         client.ready().await.expect_err("no member accepts");
         let times = Vec::from_iter(std::iter::from_fn(|| attempts.try_recv().ok()));
-        let gaps = Vec::from_iter(times.windows(2).map(|pair| (pair[1] - pair[0]).as_secs()));
-        assert_eq!(gaps[..7], [2, 2, 4, 8, 10, 10, 10], "{times:?}");
+        // The second and the third are those of a check.
+        let expected = [0, 1_000, 1_500, 2_000, 4_000, 8_000, 16_000, 26_000, 36_000, 46_000];
+        assert_eq!(times, expected.map(Duration::from_millis));
     }
 }

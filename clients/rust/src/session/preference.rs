@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::Session;
 use crate::link::Connection;
-use crate::machine::FEWEST_MEMBERS;
+use crate::route::UNRESOLVED;
 
 /// A name may lack a member while that restarts, and have a new address for it afterwards.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(15);
@@ -17,15 +17,16 @@ const MAX_LOOKUP_INTERVAL: Duration = Duration::from_secs(300);
 
 impl Session {
     /// Whether the client prefers another address than that of `connection`. It prefers none among proxies, which choose
-    /// the member themselves.
+    /// the member themselves, and none that has stalled lately.
     pub(super) fn is_away(&self, connection: &Connection) -> bool {
-        if self.setup.has_listed_order || self.count_addresses() < FEWEST_MEMBERS {
+        if self.setup.has_listed_order || self.may_be_proxied() {
             return false;
         }
         let (addresses, first) = (&self.route.dialer.addresses, &self.urls()[0]);
         addresses.note_reached(connection.address);
-        connection.url != *first
-            || addresses.preferred(first).is_some_and(|it| it != connection.address)
+        let preferred = addresses.preferred(first);
+        (connection.url != *first || preferred.is_some_and(|it| it != connection.address))
+            && !addresses.is_avoided(first, preferred.unwrap_or(UNRESOLVED))
     }
 
     /// Looks the first endpoint up again and again, once that has had several addresses.

@@ -221,7 +221,7 @@ async fn rotate(
     let before = accounts(caller, &name).await?.unwrap_or_default();
     let request = RotatePasswordRequest { name, password, keep_old_seconds };
     let account: Account =
-        caller.write("/holdfast.v1.Accounts/RotatePassword", request, &[]).await?;
+        caller.administer("/holdfast.v1.Accounts/RotatePassword", request).await?;
     if before.iter().any(|it| it.old_password_ends_unix_seconds > 0) {
         notice::print("the user had this password already, so the deadline has not moved");
     }

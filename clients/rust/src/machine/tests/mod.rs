@@ -1,5 +1,6 @@
 //! The machine in exact orders of events, and under random faults.
 
+mod checks;
 mod orders;
 mod preference;
 mod random;

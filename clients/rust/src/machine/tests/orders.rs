@@ -26,11 +26,11 @@ fn waits(seconds: u64) -> Wish {
 #[test]
 fn a_renewal_counts_from_its_sending() {
     let mut scene = Scene::holding(settings());
-    assert_eq!(scene.machine.deadline(), Some(Duration::from_secs(15)));
+    assert_eq!(scene.deadline(), Some(Duration::from_secs(15)));
     assert_eq!(scene.at(20.0).tick(), "ping 1");
     assert_eq!(scene.at(29.0).receive(renewed(1)), "");
     assert_eq!(scene.at(64.9).tick(), "ping 2");
-    assert_eq!(scene.machine.deadline(), Some(Duration::from_secs(65)));
+    assert_eq!(scene.deadline(), Some(Duration::from_secs(65)));
     assert_eq!(scene.at(65.0).tick(), "1 lost Unconfirmed");
 }
 
@@ -107,7 +107,7 @@ fn a_wait_is_busy_when_attached_and_names_the_failures_otherwise() {
 fn an_unanswered_try_is_left_after_the_time_limit() {
     let mut scene = Scene::open(settings());
     scene.step(Event::Enter(1, waits(0)));
-    assert_eq!(scene.at(5.0).tick(), "leave 1, 1 unavailable (no response in time), ping 1");
+    assert_eq!(scene.at(5.0).tick(), "leave 1, 1 unavailable (no response in time)");
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn an_alarm_fails_new_requests_but_not_one_that_was_queued() {
 fn a_refused_login_fails_waiters_and_is_tried_again_only_for_holders() {
     let mut scene = Scene::waiting(settings(), lock("x"));
     assert_eq!(scene.fail(Reason::Unauthenticated), "disconnect, 1 failed Unauthenticated");
-    assert_eq!(scene.machine.deadline(), None);
+    assert_eq!(scene.deadline(), None);
     assert_eq!(scene.step(Event::Enter(2, lock("x"))), "connect 1, attach 2");
 
     let mut scene = Scene::holding(settings());
@@ -222,7 +222,7 @@ fn close_waits_for_the_work_and_renews_meanwhile() {
     assert_eq!(scene.step(Event::Leave(1)), "leave 1, close");
     scene.receive(Response::Closed(answer::Closed::default()));
     assert_eq!(scene.machine.status().closed, Some(Ok(Closed::Revoked)));
-    assert_eq!(scene.machine.deadline(), None);
+    assert_eq!(scene.deadline(), None);
 
     let mut scene = Scene::holding(settings());
     scene.step(Event::Close);

@@ -154,6 +154,8 @@ struct World {
     dialling: BTreeSet<u64>,
     /// Those that have a stream, and whose messages the client reads.
     open: BTreeSet<u64>,
+    /// Those whose check runs.
+    checked: BTreeSet<u64>,
     /// How often an attempt has begun beside another.
     races: usize,
     callers: BTreeMap<Ticket, Caller>,
@@ -191,6 +193,12 @@ impl World {
                 Order::Drop { attempt, .. } => {
                     let was_running = self.dialling.remove(&attempt) || self.open.remove(&attempt);
                     assert!(was_running, "attempt {attempt} is dropped twice");
+                    self.checked.remove(&attempt);
+                }
+                Order::Check(attempt) => {
+                    assert!(self.dialling.contains(&attempt) || self.open.contains(&attempt));
+                    assert!(self.checked.is_empty(), "two checks run at once");
+                    self.checked.insert(attempt);
                 }
                 Order::Send(attempt, request) => self.send(attempt, request),
                 Order::Update(ticket, update) => self.update(ticket, update),
@@ -293,6 +301,11 @@ impl World {
                 self.pass(self.machine.deadline().unwrap_or_default().saturating_sub(self.now));
                 self.step(Event::Tick);
             }
+            55..57 if !self.checked.is_empty() => {
+                let winner = random.random_bool(0.5).then(|| random.random_range(0..3));
+                let attempt = self.checked.pop_first().unwrap();
+                self.step(Event::Checked(attempt, winner));
+            }
             52..88 => {
                 if let Some(&attempt) = self.open.iter().choose(random) {
                     self.deliver(attempt);
@@ -358,6 +371,7 @@ fn holders_are_safe_under_faults_and_nothing_remains_afterwards() {
             cluster: Cluster::default(),
             dialling: BTreeSet::new(),
             open: BTreeSet::new(),
+            checked: BTreeSet::new(),
             races: 0,
             callers: BTreeMap::new(),
             ids: BTreeSet::new(),

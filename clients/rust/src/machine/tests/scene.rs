@@ -17,12 +17,21 @@ pub struct Scene {
     pub attempt: u64,
     /// Whether the test connects the attempts. Otherwise each is connected at once.
     pub is_manual: bool,
+    /// Whether the test sees checks. Otherwise the first one of each attempt never ends.
+    pub shows_checks: bool,
     pub last_sent: Option<Request>,
 }
 
 impl Scene {
     pub fn new(machine: Machine) -> Scene {
-        Scene { machine, now: Duration::ZERO, attempt: 0, is_manual: false, last_sent: None }
+        Scene {
+            machine,
+            now: Duration::ZERO,
+            attempt: 0,
+            is_manual: false,
+            shows_checks: false,
+            last_sent: None,
+        }
     }
 
     /// A session that was opened at time 0.
@@ -74,6 +83,8 @@ impl Scene {
                     self.last_sent = Some(request.clone());
                     describe_request(request)
                 }
+                Order::Check(attempt) if self.shows_checks => format!("check {attempt}"),
+                Order::Check(_) => continue,
                 Order::Update(ticket, update) => format!("{ticket} {}", describe(update)),
             });
         }
@@ -85,8 +96,18 @@ impl Scene {
 
     /// Takes the step that is due next.
     pub fn advance(&mut self) -> String {
-        self.now = self.machine.deadline().expect("nothing is due");
+        self.now = self.deadline().expect("nothing is due");
         self.tick()
+    }
+
+    /// When the next step is due. A check that the test does not see begins with another step.
+    pub fn deadline(&self) -> Option<Duration> {
+        let each = [
+            self.machine.connection_deadline(),
+            self.machine.search.deadline(),
+            self.machine.requests_deadline(),
+        ];
+        if self.shows_checks { self.machine.deadline() } else { each.into_iter().flatten().min() }
     }
 
     pub fn at(&mut self, seconds: f64) -> &mut Scene {

@@ -67,17 +67,18 @@ fn the_clock_and_the_grace_follow_the_granted_ttl() {
 }
 
 #[test]
-fn a_request_without_any_answer_probes_the_member() {
-    let mut scene = Scene::open(settings());
+fn at_a_proxy_a_request_without_any_answer_tests_the_stream() {
+    let proxied = || Scene::open(Settings { endpoints: vec!["a".into()], ..settings() });
+    let mut scene = proxied();
     scene.at(4.0).step(Event::Enter(1, lock("x")));
     assert_eq!((scene.advance().as_str(), scene.now.as_secs()), ("ping 1", 5));
-    assert_eq!(scene.advance(), "connect 1, disconnect, attach 2");
+    assert_eq!(scene.advance(), "connect 0, disconnect, attach 2");
     assert_eq!(scene.now.as_secs(), 7);
 
-    let mut scene = Scene::open(settings());
+    let mut scene = proxied();
     scene.step(Event::Enter(1, lock("x")));
     scene.receive(Response::Queued(Queued { id: 1, token: 5 }));
-    assert_eq!(scene.machine.deadline(), Some(Duration::from_secs(15)));
+    assert_eq!(scene.deadline(), Some(Duration::from_secs(15)));
 }
 
 #[test]
@@ -157,7 +158,7 @@ fn a_supervised_grace_paces_the_search_but_cancels_nothing() {
 /// The times in milliseconds at which attempts begin in the next `seconds`, if none is ever connected.
 fn dial_times(scene: &mut Scene, seconds: u64) -> Vec<u128> {
     let (began, mut times) = (scene.now, Vec::new());
-    while scene.machine.deadline().is_some_and(|at| (at - began).as_secs() < seconds) {
+    while scene.deadline().is_some_and(|at| (at - began).as_secs() < seconds) {
         if scene.advance().contains("connect") {
             times.push((scene.now - began).as_millis());
         }
@@ -250,7 +251,7 @@ fn an_open_does_not_race_and_gets_twice_the_time_when_it_is_repeated() {
         assert!(scene.advance().ends_with("disconnect, open"));
         (scene.now - began).as_secs()
     });
-    assert_eq!(Vec::from_iter(times), [2, 4, 8, 16, 32, 60, 60]);
+    assert_eq!(Vec::from_iter(times), [10, 20, 40, 60, 60, 60, 60]);
 }
 
 #[test]
