@@ -8,11 +8,12 @@ use std::error::Error;
 use protox::prost_reflect::{DescriptorPool, MessageDescriptor};
 
 const PROTO: &str = "../../proto";
-const FILES: [&str; 9] = [
+const FILES: [&str; 10] = [
     "etcd/auth.proto",
     "etcd/kv.proto",
     "etcd/lease.proto",
     "etcd/watch.proto",
+    "holdfast/v1/changes.proto",
     "holdfast/v1/elections.proto",
     "holdfast/v1/jobs.proto",
     "holdfast/v1/keys.proto",
@@ -20,12 +21,13 @@ const FILES: [&str; 9] = [
     "holdfast/v1/losses.proto",
 ];
 /// The messages of the other methods of KV are parts of Txn.
-const METHODS: [&str; 12] = [
+const METHODS: [&str; 13] = [
     "etcdserverpb.Auth.Authenticate",
     "etcdserverpb.KV.Txn",
     "etcdserverpb.Lease.LeaseGrant",
     "etcdserverpb.Lease.LeaseRevoke",
     "etcdserverpb.Watch.Watch",
+    "holdfast.v1.Changes.Follow",
     "holdfast.v1.Elections.Observe",
     "holdfast.v1.Jobs.Begin",
     "holdfast.v1.Keys.OpenWriter",

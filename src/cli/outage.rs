@@ -43,7 +43,7 @@ async fn switch_from_failed(endpoints: &mut Endpoints) -> Result<(), ClientError
         let has_switched = tokio::select! {
             biased;
             has_switched = endpoints.leave_if_stalled() => has_switched,
-            error = outage.follow(probed) => return Err(error),
+            followed = outage.follow(probed) => followed.map(|()| false)?,
         };
         outage.end();
         if has_switched {
@@ -137,19 +137,20 @@ impl Outage {
         }
     }
 
-    /// Runs beside a check, which gives no reasons. Returns when no endpoint was healthy for their time limit.
-    async fn follow(&mut self, mut endpoints: Endpoints) -> ClientError {
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            if endpoints.switch_to_healthy().await {
-                self.end();
-                continue;
-            }
+    /// Runs beside a check, which gives no reasons. Fails when no endpoint was healthy for their time limit. Returns a moment
+    /// after one is healthy, because the check may still be in a long backoff then.
+    async fn follow(&mut self, mut endpoints: Endpoints) -> Result<(), ClientError> {
+        sleep(CHECK_INTERVAL).await;
+        while !endpoints.switch_to_healthy().await {
             if self.since.elapsed() >= endpoints.time_limit() {
-                return endpoints.unreachable_error().await;
+                return Err(endpoints.unreachable_error().await);
             }
             self.report(&endpoints, REPORT_AFTER).await;
+            sleep(CHECK_INTERVAL).await;
         }
+        self.end();
+        sleep(CHECK_INTERVAL).await;
+        Ok(())
     }
 
     async fn report(&mut self, endpoints: &Endpoints, after: Duration) {

@@ -21,6 +21,7 @@ use crate::password::Password;
 use crate::session::{Clock, Setup};
 use crate::system::{boot_time, host_name};
 
+const DEFAULT_PORT: u16 = 2379;
 const MAX_OWNER_BYTES: usize = 256;
 /// etcd's longest lease is far longer. This keeps sums of times from overflowing.
 const MAX_TTL: Duration = Duration::from_secs(u32::MAX as u64);
@@ -147,7 +148,7 @@ impl Config {
         }
     }
 
-    /// The members, as `HOST:PORT` or with `http://` or `https://`. An endpoint without
+    /// The members, as `HOST:PORT` or with `http://` or `https://`. The default port is 2379. An endpoint without
     /// a scheme uses TLS if a setting for TLS is given.
     pub fn endpoints(mut self, endpoints: impl IntoIterator<Item = impl Into<String>>) -> Config {
         self.settings.endpoints = endpoints.into_iter().map(Into::into).collect();
@@ -246,8 +247,8 @@ impl Config {
         self
     }
 
-    /// Renews at least this often while a request waits. With a long TTL, a waiter then notices a silent member
-    /// sooner.
+    /// Renews at least this often while a request waits. Members of 0.9.0 send waiters no heartbeats, so with a long
+    /// TTL, a waiter then notices a silent one sooner.
     pub fn waiting_ping_interval(mut self, interval: Duration) -> Config {
         self.settings.waiting_ping_interval = Some(interval);
         self
@@ -414,6 +415,10 @@ fn url(endpoint: &str, number: usize, default_scheme: &str) -> Result<Uri, Error
             && url.host().is_some_and(|host| !host.is_empty())
             && (url.port().is_some() || is_host_only)
     });
+    let url = url.and_then(|url| match url.port() {
+        Some(_) => Some(url),
+        None => format!("{scheme}://{}:{DEFAULT_PORT}", url.host()?).parse().ok(),
+    });
     url.ok_or_else(|| {
         let endpoint = shown_address(endpoint);
         invalid(format!(
@@ -468,6 +473,8 @@ mod tests {
     fn an_endpoint_is_a_host_and_a_port() {
         assert_eq!(url("[::1]:2379", 1, "https").unwrap(), "https://[::1]:2379/");
         assert_eq!(url("http://a:1", 1, "https").unwrap(), "http://a:1/");
+        assert_eq!(url("https://a", 1, "http").unwrap(), "https://a:2379/");
+        assert_eq!(url("[::1]", 1, "http").unwrap(), "http://[::1]:2379/");
         for wrong in ["", "unix://a:1", "a:port", "a:65536", ":1", "a b:1", "user:secret@a:1"] {
             let error = urls(&[wrong.to_owned()], "http").expect_err(wrong);
             assert!(!error.to_string().contains("secret"));

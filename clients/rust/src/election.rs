@@ -10,6 +10,7 @@ use crate::pb::holdfast::observe_response::Response;
 use crate::pb::holdfast::{ObserveRequest, ObserveResponse};
 use crate::request::Request;
 use crate::tasks::Changes;
+use crate::work::refuse_deadlock;
 
 /// An observer keeps this many unread changes.
 const MAX_UNREAD: usize = 64;
@@ -72,9 +73,8 @@ impl Election {
     /// A loss, or another client's request to leave, drops `work`. Once all clones of its guard are dropped too, the
     /// candidate queues again at the back. So does a candidate that is asked while it waits.
     ///
-    /// It also queues again if `work` returns an `Err` for an outage, which is [`Error::Unavailable`]. That may be the
-    /// source of a `Box<dyn Error>`. With an error type of your own or that of `anyhow`, return it without a further
-    /// `await`, as `?` does.
+    /// It also queues again if `work` returns an `Err` of any type within 5 s after its latest call has failed with
+    /// [`Error::Unavailable`]. A call from another task counts only if it is fenced.
     ///
     /// In a spawned task, let `work` own what it uses, with `async move |term|`. The compiler cannot prove that a
     /// closure which borrows is `Send`.
@@ -82,8 +82,9 @@ impl Election {
     /// # Errors
     ///
     /// What waiting does not cure, such as [`Error::Denied`] or [`Error::Closed`].
-    pub async fn lead<T: 'static>(self, mut work: impl AsyncFnMut(Held) -> T) -> Result<T, Error> {
+    pub async fn lead<T>(self, mut work: impl AsyncFnMut(Held) -> T) -> Result<T, Error> {
         let request = self.0.standby();
+        refuse_deadlock(&request)?;
         loop {
             let waiter = request.clone().enter()?;
             let view = waiter.0.view.clone();

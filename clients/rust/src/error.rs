@@ -20,6 +20,9 @@ const NOT_HOLDFAST: &str = "the endpoint is etcd or etcd's gRPC proxy, which lac
 /// How a member before 0.9.0 refuses a call of `once`, and what that means.
 pub(crate) const NO_BEGIN: &str = "unknown method Begin for service holdfast.v1.Jobs";
 const TOO_OLD: &str = "a member is too old to run jobs once for this client: upgrade all members";
+/// The same for shards, before 0.10.0.
+pub(crate) const NO_FOLLOW: &str = "unknown service holdfast.v1.Changes";
+const TOO_OLD_FOR_SHARDS: &str = "shards need members of 0.10.0 or later: upgrade the members";
 /// The endings of etcd's texts for a token that a new login can replace.
 const TOKEN_ERRORS: [&str; 4] =
     ["invalid auth token", "revision of auth store is old", "revision in header is old", NO_USER];
@@ -31,7 +34,7 @@ pub enum Error {
     /// A try found the lock taken, or a wait ran out. The request has left the queue.
     #[error("{0}")]
     Busy(Box<Busy>),
-    /// The lock is no longer held, and its work was cancelled. Or a waiter was removed by force.
+    /// The lock is no longer held, and its work was cancelled. Or another client has removed a waiter.
     #[error(transparent)]
     Lost(#[from] Loss),
     /// The cluster refused a fenced call, because its token is not a holder's.
@@ -66,12 +69,11 @@ pub enum Error {
     /// All attempts of [`Client::once`](crate::Client::once) have failed or crashed. This call has done no work.
     #[error("{0}")]
     Exhausted(String),
-    /// The work of [`Client::once`](crate::Client::once) has returned, but the cluster has not confirmed the record of
-    /// its result. Another call may repeat the work.
+    /// The work of [`Client::once`](crate::Client::once) has succeeded, but the cluster has not confirmed the record of
+    /// that. Another call may repeat the work.
     #[error("{0}")]
     Unrecorded(String),
-    /// The work of [`Client::once`](crate::Client::once) has returned the result of a process that has failed. Its attempt
-    /// is recorded as failed.
+    /// The work of [`Client::once`](crate::Client::once) has returned the result of a process that has failed.
     #[error("{0}")]
     Failed(String),
 }
@@ -181,6 +183,7 @@ impl Error {
         let is_not_holdfast = reason == Reason::ClusterVersion && named.is_none();
         let text = match message {
             NO_BEGIN => TOO_OLD,
+            NO_FOLLOW => TOO_OLD_FOR_SHARDS,
             _ if is_not_holdfast => NOT_HOLDFAST,
             _ => message,
         };

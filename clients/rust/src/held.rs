@@ -65,6 +65,8 @@ pub struct Grant {
     token: i64,
     revision: i64,
     lease: i64,
+    /// That of the cluster which has granted it.
+    generation: u64,
     /// As granted. Only weights and limits change later.
     places: Arc<[Place]>,
 }
@@ -99,7 +101,14 @@ impl Held {
             return Err(Error::Unavailable("a member has granted other names".to_owned()));
         }
         let (token, revision, places) = (granted.token, granted.revision, granted.places.into());
-        let grant = Grant { view, token, revision, lease, places };
+        let grant = Grant {
+            generation: view.session.route.generation(),
+            view,
+            token,
+            revision,
+            lease,
+            places,
+        };
         Ok(Held { grant, ticket })
     }
 
@@ -246,7 +255,13 @@ impl Grant {
 
     /// Fails if a fenced call must not be sent.
     pub(crate) fn check_fence(&self) -> Result<(), Loss> {
-        self.check()
+        let View { session, state, .. } = &self.view;
+        self.check().or_else(|loss| {
+            // Another cluster may have given the same token to another holder.
+            let is_own = !session.is_inherited() && session.route.generation() == self.generation;
+            let now = (session.setup.clock)();
+            if is_own && state.borrow().is_stopping(now) { Ok(()) } else { Err(loss) }
+        })
     }
 
     /// Waits until the locks are no longer held.
@@ -390,14 +405,18 @@ impl View {
         self.state.wait_for(read).await
     }
 
-    pub fn note_outage(&self, has_met: bool) {
+    /// Notes how a call of this request's work has ended.
+    pub fn note_result<T>(&self, result: &Result<T, Error>) {
         if !self.session.is_inherited() {
-            self.state.borrow().has_met_outage = has_met;
+            let is_outage = matches!(result, Err(Error::Unavailable(_)));
+            self.state.borrow().outage_at = is_outage.then(|| (self.session.setup.clock)());
         }
     }
 
-    pub fn has_met_outage(&self) -> bool {
-        !self.session.is_inherited() && self.state.borrow().has_met_outage
+    /// The time since the latest call of the work has failed for an outage, if it has.
+    pub fn since_outage(&self) -> Option<Duration> {
+        let at = (!self.session.is_inherited()).then(|| self.state.borrow().outage_at)??;
+        Some((self.session.setup.clock)().saturating_sub(at))
     }
 
     /// Waits at most for `limit` until the cluster has released the locks, unless a guard still keeps them.

@@ -21,7 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-use crate::error::{CLUSTER, Error, NO_BEGIN, root_cause};
+use crate::error::{CLUSTER, Error, NO_BEGIN, NO_FOLLOW, root_cause};
 use crate::flight::Flight;
 use crate::login::{Login, TOKEN, Token};
 use crate::pb::etcd::TxnResponse;
@@ -325,7 +325,7 @@ pub(crate) fn is_grpc(headers: &http::HeaderMap) -> bool {
 pub(crate) fn has_no_route(status: &Status) -> bool {
     status.code() == Code::Unimplemented
         && !status.metadata().contains_key("holdfast-reason")
-        && status.message() != NO_BEGIN
+        && ![NO_BEGIN, NO_FOLLOW].contains(&status.message())
 }
 
 pub(crate) fn from_proxy() -> Status {

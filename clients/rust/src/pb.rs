@@ -14,5 +14,10 @@ mod mvccpb {
 
 /// The package `holdfast.v1`.
 pub mod holdfast {
-    include!(concat!(env!("OUT_DIR"), "/holdfast.v1.rs"));
+    pub use self::v1::*;
+
+    /// The generated code finds `mvccpb` two levels up.
+    mod v1 {
+        include!(concat!(env!("OUT_DIR"), "/holdfast.v1.rs"));
+    }
 }

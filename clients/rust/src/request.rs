@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::held::{Held, Ticket};
 use crate::machine::{Asked, Wish};
 use crate::pb::holdfast::session_request::Want;
-use crate::work::Role;
+use crate::work::{Role, refuse_deadlock};
 
 /// How long `run` waits for the release after a try. It is enough to leave a member that has stalled.
 const RELEASE_TIME: Duration = Duration::from_secs(3);
@@ -19,8 +19,7 @@ const RELEASE_TIME: Duration = Duration::from_secs(3);
 /// Describes the locks to take. [`run`](Request::run) or [`acquire`](Request::acquire) takes them.
 ///
 /// Requests are granted in the order of their arrival. A waiter keeps its position through outages, and queues again if
-/// its entry or its lease is lost, unless an operator has removed it by force. Dropping the future of a waiter leaves the
-/// queue.
+/// its lease ends. It fails if another client removes its entry. Dropping the future of a waiter leaves the queue.
 ///
 /// After 30 s, a waiter logs the warning `holdfast_client::waiting`. That names the holder, the line that has made the
 /// request, and the locks of the enclosing calls of `run`, so two such warnings show a deadlock.
@@ -125,9 +124,11 @@ impl Request {
     ///
     /// # Errors
     ///
-    /// [`Error::Busy`] or [`Error::Unavailable`] after [`Request::wait`]; [`Error::Lost`] if the waiter was removed by
-    /// force; [`Error::Invalid`]; a refusal of the cluster.
+    /// [`Error::Busy`] or [`Error::Unavailable`] after [`Request::wait`]; [`Error::Lost`] if the waiter was removed;
+    /// a refusal of the cluster. [`Error::Invalid`], also if it would wait without a limit for the enclosing work of `run`,
+    /// `lead`, `shards` or `once`.
     pub async fn acquire(self) -> Result<Held, Error> {
+        refuse_deadlock(&self)?;
         self.enter()?.granted().await
     }
 

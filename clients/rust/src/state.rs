@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use crate::error::{Busy, Error, Loss};
+use crate::error::{Busy, Cause, Error, Loss};
 use crate::flight::locked;
 use crate::machine::{Asked, Update};
 use crate::pb::holdfast::session_response::Granted;
@@ -25,12 +26,14 @@ pub(crate) struct State {
     /// The lease and the grant, or why there is none.
     pub outcome: Option<Result<(i64, Granted), Error>>,
     pub loss: Option<Loss>,
+    /// The end of the grace after that loss, on the client's clock.
+    pub grace_until: Duration,
     pub asked: VecDeque<Asked>,
     pub was_asked: bool,
     /// The work was dropped before it had returned.
     pub was_interrupted: bool,
-    /// A call has failed for an outage in the latest poll of the work.
-    pub has_met_outage: bool,
+    /// When the latest call of the work has ended, if it has failed for an outage.
+    pub outage_at: Option<Duration>,
     /// The callbacks of `on_lost` that have not ended.
     pub aborts: usize,
     /// A member releases the places together with the result of `once`, so their end is no loss.
@@ -43,6 +46,18 @@ pub(crate) struct State {
 }
 
 impl State {
+    /// Whether the work of a hold that has ended may still save its state at `now`, because its places have not left. The
+    /// fence refuses it if they are gone after all.
+    pub fn is_stopping(&self, now: Duration) -> bool {
+        !self.is_dropped
+            && self.loss.as_ref().is_some_and(|loss| match loss.cause {
+                Cause::Closed => true,
+                Cause::Released => self.was_interrupted,
+                Cause::Unconfirmed | Cause::Stalled => now < self.grace_until,
+                Cause::SessionEnded | Cause::Forced | Cause::Removed | Cause::Forked => false,
+            })
+    }
+
     pub fn apply(&mut self, update: Update) {
         match update {
             Update::Granted { lease, granted } => self.outcome = Some(Ok((lease, granted))),
@@ -97,6 +112,28 @@ impl SharedState {
                 return found;
             }
             changed.await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_may_write_while_it_stops_but_not_after_a_certain_loss_its_grace_or_its_release() {
+        let grace_until = Duration::from_secs(5);
+        let ended = |cause| State { loss: Some(Loss::new(cause)), grace_until, ..State::default() };
+        assert!(ended(Cause::Unconfirmed).is_stopping(Duration::ZERO));
+        assert!(!ended(Cause::Unconfirmed).is_stopping(grace_until));
+        assert!(ended(Cause::Closed).is_stopping(grace_until));
+        assert!(State { was_interrupted: true, ..ended(Cause::Released) }.is_stopping(grace_until));
+        for state in [
+            ended(Cause::Forced),
+            ended(Cause::Released),
+            State { is_dropped: true, ..ended(Cause::Closed) },
+        ] {
+            assert!(!state.is_stopping(Duration::ZERO), "{:?}", state.loss);
         }
     }
 }

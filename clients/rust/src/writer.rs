@@ -199,18 +199,16 @@ impl Attempts {
             progress.is_in_doubt |= may_be_applied(status);
             return if progress.is_in_doubt { Next::End } else { Next::Undecided };
         };
-        let reason = status.metadata().get("holdfast-reason");
+        let reason = Error::from_status(status).reason();
         let is_final = status.metadata().contains_key(FINAL);
-        if reason.is_some_and(|it| it == "WRITE_FORGOTTEN") {
+        if reason == Reason::WriteForgotten {
             let mut state = locked(&self.writer.0);
             state.is_forgotten |= state.lease == Some(numbers.lease);
             state.open_at = None;
             if progress.is_in_doubt {
                 return Next::End;
             }
-        } else if reason.is_some_and(|it| it == "WRITE_OVERTAKEN")
-            || is_final && is_token_error(status)
-        {
+        } else if reason == Reason::WriteOvertaken || is_final && is_token_error(status) {
             progress.is_in_doubt = false;
         } else if is_final {
             progress.is_in_doubt = false;

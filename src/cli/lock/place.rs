@@ -53,7 +53,11 @@ pub async fn acquire(
             tokio::select! {
                 biased;
                 // A request to yield that came with the grant is left for the leader.
-                granted = waiter.granted() => return granted,
+                granted = waiter.granted() => match granted {
+                    // Only `locks release` ends the wait of a command, and not the deletion of its key.
+                    Err(Error::Lost(loss)) if loss.cause == Cause::Removed => break,
+                    granted => return granted,
+                },
                 asked = waiter.asked() => if yields(wanted, &asked) {
                     break;
                 },

@@ -161,6 +161,14 @@ impl Session {
         }
     }
 
+    /// Lets later calls go to the next member.
+    pub fn try_next_member(&self) {
+        let shared = locked(&self.calls).shared.clone();
+        if let Some((present, _)) = shared {
+            self.failed(&present, &silent());
+        }
+    }
+
     /// Translates the failure of a call. Later calls go to the next member, if that may help.
     pub(super) fn failed(&self, used: &Arc<Connection>, status: &Status) -> Error {
         let (error, urls) = (Error::from_status(status), self.urls());

@@ -87,15 +87,17 @@ impl Session {
             path,
             message,
             metadata: metadata.unwrap_or_default(),
-            grant,
+            grant: grant.clone(),
             write: write.as_ref().map(Write::attempts),
             patience: self.first_patience(),
         };
         let ended = self.spawn_on_worker(call.run()).join().await.flatten();
         let is_in_doubt = write.is_some_and(|write| write.end());
-        note_result(
-            ended.map_err(|it| if is_in_doubt { Error::in_doubt(&it.detail()) } else { it }),
-        )
+        let ended =
+            ended.map_err(|it| if is_in_doubt { Error::in_doubt(&it.detail()) } else { it });
+        // The work may have passed its guard to another task.
+        grant.inspect(|grant| grant.view.note_result(&ended));
+        note_result(ended)
     }
 
     /// As [`Client::queue`](crate::Client::queue).

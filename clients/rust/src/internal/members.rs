@@ -21,7 +21,7 @@ use crate::error::CLUSTER;
 use crate::link::{Connection, Link, is_from_stray};
 use crate::login::Login;
 use crate::machine::CHECK_AFTER;
-use crate::route::{Dialer, UNRESOLVED};
+use crate::route::{Dialer, UNRESOLVED, port_of};
 use crate::stall::{self, Prober, STAGGER};
 use crate::writer::Writer;
 
@@ -309,9 +309,14 @@ impl Members {
     }
 }
 
-/// The URL without the slash of its empty path.
+/// The URL for a session. It names its port, because a command has etcdctl's default, and not the library's.
 fn endpoint(url: &Uri) -> String {
-    url.to_string().trim_end_matches('/').to_owned()
+    match (url.scheme_str(), url.authority()) {
+        (Some(scheme), Some(host)) if host.as_str() == host.host() => {
+            format!("{scheme}://{host}:{}", port_of(url))
+        }
+        _ => url.to_string().trim_end_matches('/').to_owned(),
+    }
 }
 
 /// A probe with a time limit. A member that is overloaded passes it, because it has answered.

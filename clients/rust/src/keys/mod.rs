@@ -116,7 +116,8 @@ impl Client {
 /// Fenced calls. The cluster checks the token of each name in the same step as it reads or writes, so a holder that
 /// was paused or replaced changes nothing.
 ///
-/// They fail with [`Error::Lost`] if the client knows of a loss, and with [`Error::Stale`] if only the cluster does.
+/// They fail with [`Error::Lost`] if the client knows of a loss, and with [`Error::Stale`] if only the cluster does. Work
+/// that was told to stop can still save its state: after a transfer, a move or a close, and for the grace in an outage.
 /// A write that is still unanswered when the lock is lost has an [unknown outcome](Error::is_outcome_unknown).
 ///
 /// ```no_run

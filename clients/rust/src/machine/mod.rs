@@ -82,7 +82,7 @@ pub struct Wish {
     pub plain_keys: bool,
     /// Whether it outlasts alarms from the start. Other requests do so once they have been queued.
     pub persistent: bool,
-    /// Whether it belongs to a loop, which enters again even after a forced release.
+    /// Whether it belongs to a loop, which enters again even after another client has removed it.
     pub is_endless: bool,
     /// Whether it has no work whose progress the watchdog could expect.
     pub unwatched: bool,
@@ -364,6 +364,11 @@ impl Machine {
 
     pub(crate) fn ttl(&self) -> Duration {
         self.ttl
+    }
+
+    /// The end of a grace that begins in the latest step.
+    pub(crate) fn grace_until(&self) -> Duration {
+        self.now + self.settings.grace
     }
 
     pub(crate) fn has_places(&self) -> bool {

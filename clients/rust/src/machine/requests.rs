@@ -271,14 +271,21 @@ impl Machine {
         }
     }
 
-    /// A place of the request is gone. A holder is lost. A waiter leaves what remains, and enters again unless
-    /// it was removed by force: it would then run after the requests for which the operator has removed it.
+    /// Another client has removed a place of the request, or its lease has ended. A waiter that was removed fails: it would
+    /// otherwise run after the requests for which an operator has removed it.
+    fn removed(&mut self, ticket: Ticket, loss: Loss) {
+        let is_final =
+            loss.cause != Cause::SessionEnded && !self.requests.entry(ticket).wish.is_endless;
+        match is_final && self.requests.is_waiting(ticket) {
+            true => self.reject(ticket, Error::Lost(loss)),
+            false => self.displace(ticket, loss),
+        }
+    }
+
+    /// A place of the request is gone. A holder is lost. A waiter leaves what remains, and enters again.
     fn displace(&mut self, ticket: Ticket, loss: Loss) {
         if !self.requests.is_waiting(ticket) {
             return self.lose(ticket, loss);
-        }
-        if loss.cause == Cause::Forced && !self.requests.entry(ticket).wish.is_endless {
-            return self.reject(ticket, Error::Lost(loss));
         }
         if let Some(places) = self.requests.take_id(ticket) {
             self.send_leave(places);
@@ -381,7 +388,7 @@ impl Machine {
                 // Each Attach repeats the recent removals by force, also of requests that have left since.
                 if let Some(&ticket) = self.requests.tickets.get(&id) {
                     self.note_reported(id);
-                    self.displace(ticket, loss);
+                    self.removed(ticket, loss);
                 } else if let Some(leaving) = self.requests.leaving.get_mut(&id) {
                     if let Some((_, known)) = &mut leaving.caller {
                         known.get_or_insert(loss);

@@ -1,8 +1,8 @@
 //! One call of `once` in the library: its wait, and the result of work that is a future.
 
 use std::any::type_name;
-use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_common::once::{LOCK_VALUE, Plan};
@@ -15,7 +15,7 @@ use super::{Attempt, Done, Once};
 use crate::client::Client;
 use crate::error::{Cause, Error};
 use crate::request::Request;
-use crate::work::{Enclosing, Role};
+use crate::work::{Enclosing, Role, refuse_deadlock};
 
 /// What remains of a wait that has run out. Zero would be a try, which has a longer time limit.
 const LAST_MOMENT: Duration = Duration::from_millis(1);
@@ -29,6 +29,8 @@ pub(super) struct Call {
     deadline: Duration,
     /// The work of a job has made this call, so it continues during a drain.
     is_nested: bool,
+    /// The result of its latest attempt is not recorded, so it makes no further one.
+    has_unrecorded: AtomicBool,
 }
 
 /// How a wait has ended well.
@@ -46,7 +48,15 @@ impl Call {
         let wait = wait.unwrap_or_else(|| plan.default_wait(None, ttl));
         let deadline = client.now().saturating_add(wait);
         let is_nested = Enclosing::here(client.session()?).has_job;
-        Ok(Call { client, plan, wait, has_chosen_wait, deadline, is_nested })
+        Ok(Call {
+            client,
+            plan,
+            wait,
+            has_chosen_wait,
+            deadline,
+            is_nested,
+            has_unrecorded: false.into(),
+        })
     }
 
     /// Waits until the id has succeeded, or the start of an attempt is recorded.
@@ -81,6 +91,9 @@ impl Call {
         // waits for the record and the release before it ends.
         let request = client.unowned()?.lock(&plan.name).value(LOCK_VALUE);
         let request = Request { role: Role::Once, ..request };
+        if !self.has_chosen_wait {
+            refuse_deadlock(&request)?;
+        }
         let acquire = || request.clone().wait(self.wait_left()).acquire();
         let mut unused = Vec::new();
         loop {
@@ -101,7 +114,7 @@ impl Call {
     }
 
     /// Runs the `work` of `start` as `attempt`, and records its result.
-    pub async fn run<T, E: Display>(
+    pub async fn run<T, E>(
         &self,
         attempt: &Attempt,
         start: Start,
@@ -121,26 +134,30 @@ impl Call {
         // An error's text can have a password, so only the caller gets that.
         let cause = if result.is_err() { Some(type_name::<E>()) } else { exit.as_deref() };
         let failure = cause.map(|it| attempt.detail_or(it));
-        let text = result.as_ref().err().map(E::to_string).or(exit);
         let started = running.started.take().expect("the work has begun");
         let pauses = failure.is_some() && self.plan.pause_after(number).is_some();
         let releases = !pauses && attempt.held.cede_release();
         // If this future is dropped with the last client, closing the session would cut the offer short.
         let keeping =
             Keeping { releases, _guards: Some(Box::new((attempt.held(), self.client.clone()))) };
-        match (started.finish(failure, self.wait, keeping).await, text) {
-            (Ok(()), Some(text)) if status.is_some() => Err(Error::Failed(text)),
-            (Ok(()), _) => Ok(result.map(|output| Done { attempt: number, output: Some(output) })),
-            (Err(error), None) => Err(error),
-            (Err(error), Some(text)) => {
-                Err(Error::Unrecorded(format!("{error}; the work's error was: {text}")))
+        let recorded = started.finish(failure, self.wait, keeping).await;
+        // A failure that is not recorded counts as a crash. The log has that, and the caller gets the failure itself.
+        self.has_unrecorded.store(recorded.is_err(), Ordering::Relaxed);
+        match (result, exit) {
+            (Err(error), _) => Ok(Err(error)),
+            (Ok(_), Some(text)) => Err(Error::Failed(text)),
+            (Ok(output), None) => {
+                recorded.map(|()| Ok(Done { attempt: number, output: Some(output) }))
             }
         }
     }
 
     /// Pauses under the lock of a `failed` attempt if another is left. Returns whether to queue again.
     pub async fn pause(&self, failed: Attempt) -> bool {
-        let Some(pause) = self.plan.pause_after(failed.number) else { return false };
+        let is_recorded = !self.has_unrecorded.load(Ordering::Relaxed);
+        let Some(pause) = self.plan.pause_after(failed.number).filter(|_| is_recorded) else {
+            return false;
+        };
         let pausing = turn::pause(&failed, pause.min(self.wait_left()));
         self.unless_drained(pausing).await == Ok(true) && self.has_time()
     }

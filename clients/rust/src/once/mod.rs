@@ -114,7 +114,8 @@ impl Once {
     /// - Without any work: [`Error::Exhausted`], those of [`Request::acquire`](crate::Request::acquire), and
     ///   [`Error::Invalid`] for a record that cannot be read or a type that is refused.
     /// - During the work: [`Error::Lost`].
-    /// - After the work: [`Error::Failed`] and [`Error::Unrecorded`].
+    /// - After the work: [`Error::Failed`], and [`Error::Unrecorded`] for a success. A failure that cannot be recorded
+    ///   is returned as any other.
     pub async fn run<T, E: Display>(
         self,
         work: impl AsyncFnOnce(Attempt) -> Result<T, E>,

@@ -39,12 +39,17 @@ struct Name {
 
 fn host_and_port(url: &Uri) -> (String, u16) {
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-    (host.to_owned(), url.port_u16().unwrap_or(if is_secure(url) { 443 } else { 80 }))
+    (host.to_owned(), port_of(url))
+}
+
+/// Only the URL of a command can lack a port.
+pub fn port_of(url: &Uri) -> u16 {
+    url.port_u16().unwrap_or(if is_secure(url) { 443 } else { 80 })
 }
 
 /// Adds to `failure` which port was tried, if `url` has none and `failure` does not say so yet.
 pub fn with_default_port(url: &Uri, failure: String) -> String {
-    let (_, port) = host_and_port(url);
+    let port = port_of(url);
     let note = format!("the endpoint has no port, so {port} was tried: ");
     if url.port().is_some() || failure.contains(&note) { failure } else { note + &failure }
 }

@@ -19,8 +19,8 @@ use log::Level;
 use tonic::Status;
 
 use self::addresses::Addresses;
-pub(crate) use self::addresses::UNRESOLVED;
 pub use self::addresses::with_default_port;
+pub(crate) use self::addresses::{UNRESOLVED, port_of};
 pub(crate) use self::census::Census;
 use self::census::first_failure;
 pub(crate) use self::dialer::Dialer;

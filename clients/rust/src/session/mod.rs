@@ -412,6 +412,9 @@ impl Session {
                 if let Some(state) = core.requests.get(&ticket) {
                     state.modify(|state| {
                         core.reporter.update(&self.events, state, &update);
+                        if let Update::Lost(_) = update {
+                            state.grace_until = core.machine.grace_until();
+                        }
                         state.apply(update);
                     });
                 }

@@ -173,6 +173,8 @@ impl<R: Recorder> Programs<R> {
                 }
                 Ok(Err(Error::Busy(_))) if only_if_free => Response::Busy,
                 Ok(Err(Error::Busy(_))) | Err(_) => Response::Cancelled,
+                // Another client has removed the waiter.
+                Ok(Err(Error::Lost(_))) => Response::Unknown,
                 Ok(Err(Error::Unavailable(_))) if wait.is_some() => Response::Unknown,
                 Ok(Err(error)) if error.reason() == Reason::NoSpace => Response::Unknown,
                 Ok(Err(error)) => panic!("a correct request for {wants:?} failed: {error:?}"),

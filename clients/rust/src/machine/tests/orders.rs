@@ -127,9 +127,11 @@ fn a_grant_on_an_old_renewal_waits_for_the_next() {
 }
 
 #[test]
-fn a_waiter_that_is_removed_enters_again_and_plain_keys_wait_for_the_leave() {
-    assert_eq!(Scene::waiting(settings(), lock("x")).receive(lost(1)), "leave 1, enter 2");
-    let mut scene = Scene::waiting(settings(), Wish { plain_keys: true, ..lock("x") });
+fn a_waiter_that_is_removed_fails_but_a_loop_enters_again_after_the_leave_of_its_plain_key() {
+    assert_eq!(Scene::waiting(settings(), lock("x")).receive(lost(1)), "leave 1, 1 failed Unknown");
+    let endless = Wish { is_endless: true, ..lock("x") };
+    assert_eq!(Scene::waiting(settings(), endless.clone()).receive(lost(1)), "leave 1, enter 2");
+    let mut scene = Scene::waiting(settings(), Wish { plain_keys: true, ..endless });
     assert_eq!(scene.receive(lost(1)), "leave 1");
     assert_eq!(scene.step(Event::Enter(2, Wish { plain_keys: true, ..lock("y") })), "enter 2");
     assert_eq!(scene.refuse(1, Command::Leave, Reason::UnknownId), "enter 3");

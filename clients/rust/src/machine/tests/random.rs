@@ -240,7 +240,10 @@ impl World {
                     Caller::Working { id: granted.id, token: granted.token, is_cancelled: false };
                 self.grants += 1;
             }
-            (Update::Failed(Error::Busy(_) | Error::Unavailable(_)), Some(Caller::Waiting)) => {
+            (
+                Update::Failed(Error::Busy(_) | Error::Unavailable(_) | Error::Lost(_)),
+                Some(Caller::Waiting),
+            ) => {
                 self.callers.remove(&ticket);
             }
             (Update::Lost(_), Some(Caller::Working { is_cancelled: cancelled @ false, .. })) => {
