@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
-use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
@@ -118,14 +118,14 @@ impl Tls {
     }
 
     fn load(&self) -> Result<ClientConfig, String> {
-        let provider = Arc::new(aws_lc_rs::default_provider());
+        let provider = provider()?;
         let verifier: Arc<dyn ServerCertVerifier> = match self.skip_verify {
             true => Arc::new(AnyCertificate(provider.clone())),
             false => Arc::new(self.trust(&provider)?),
         };
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .expect("the default provider supports the default versions");
+            .map_err(|error| format!("cannot use the provider of rustls: {error}"))?;
         let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
         let mut config = match &self.identity {
             None => builder.with_no_client_auth(),
@@ -147,6 +147,30 @@ impl Tls {
         };
         let trust = Trust::new(certificates("cacert", path)?, provider);
         trust.map_err(|problem| unusable("cacert", path, problem))
+    }
+}
+
+/// The application's provider of cryptography, or else the library's own.
+fn provider() -> Result<Arc<CryptoProvider>, String> {
+    let cure = "TLS needs a provider of cryptography on this system: call rustls's CryptoProvider::install_default first";
+    let installed = CryptoProvider::get_default().cloned();
+    installed.or_else(|| bundled_provider().map(Arc::new)).ok_or_else(|| cure.to_owned())
+}
+
+/// It is none of the two that are features of rustls. If the application had enabled the other one, its rustls would refuse
+/// to choose, and panic. `None` on a processor on which it would panic itself.
+fn bundled_provider() -> Option<CryptoProvider> {
+    cfg_select! {
+        all(feature = "bundled-tls", target_arch = "x86_64") => {
+            use std::arch::is_x86_feature_detected as has;
+            let is_supported = has!("aes") && has!("pclmulqdq") && has!("adx") && has!("avx2") && has!("bmi1") && has!("bmi2");
+            is_supported.then(rustls_graviola::default_provider)
+        }
+        all(feature = "bundled-tls", target_arch = "aarch64") => {
+            use std::arch::is_aarch64_feature_detected as has;
+            (has!("neon") && has!("aes") && has!("sha2")).then(rustls_graviola::default_provider)
+        }
+        _ => None,
     }
 }
 

@@ -42,6 +42,12 @@
 //! Locks, elections and published keys need Holdfast's sessions. On etcd they fail with [`Reason::ClusterVersion`], so
 //! use an etcd client there.
 //!
+//! # TLS
+//!
+//! The library uses the provider of cryptography that the application has installed in rustls. Without one it uses
+//! [Graviola](https://docs.rs/graviola), from the default feature `bundled-tls`. That needs an x86-64 processor with AVX2 and
+//! ADX, or an arm64 one with AES.
+//!
 //! # Runtimes
 //!
 //! The futures of this crate run on any executor. The crate does not print, exit or install signal handlers.
