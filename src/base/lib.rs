@@ -8,7 +8,7 @@
 //! | [`types`], [`encoding`] | revisions, keys and ids, and how stored values are encoded |
 //! | [`clock`], [`vfs`] | time, randomness and files |
 //! | [`memory`], [`metrics`] | the rules for a member's memory; counters |
-//! | [`blocking`], [`stream`], [`sync`], [`mod@thread_safe`] | helpers for tasks |
+//! | [`blocking`], [`stream`], [`sync`], [`thread`], [`mod@thread_safe`] | helpers for tasks and threads |
 //! | [`mutant`], [`fuzz`], [`golden`], [`random`] | for tests: deliberate defects, damaged input, recorded bytes, seeds |
 
 pub mod blocking;
@@ -22,6 +22,7 @@ pub mod mutant;
 pub mod random;
 pub mod stream;
 pub mod sync;
+pub mod thread;
 pub mod thread_safe;
 pub mod types;
 pub mod vfs;

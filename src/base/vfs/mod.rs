@@ -20,6 +20,7 @@ mod limits;
 mod mem;
 pub mod private;
 mod read_only;
+mod uncached;
 mod work;
 
 use std::fmt::Debug;
@@ -38,13 +39,19 @@ use crate::mutant;
 pub use RealVfs::{OsVfs, UnsyncedVfs};
 pub use limits::raise_file_limit;
 pub use mem::{MemVfs, Operation, Survival};
-pub use read_only::ReadOnlyVfs;
+pub use read_only::ReadingVfs::{self, ReadOnlyVfs, UncachedVfs};
+pub use uncached::is_unreadable;
 pub use work::DiskActivity;
 
 /// Advice for damaged or missing files, the same for all of them.
 pub const REPLACE_MEMBER: &str = "keep the directory for examination, and replace the member: run `holdfast member \
     replace NAME`, and follow its instructions; do not delete or edit individual files, or put back an earlier copy \
     or a backup: acknowledged writes would be lost";
+
+/// The text of an error up to [`REPLACE_MEMBER`], for damage that needs no replacement.
+pub fn without_advice(error: &str) -> &str {
+    error.split(REPLACE_MEMBER).next().unwrap_or_default().trim_end_matches("; ")
+}
 
 /// Advice for a member whose data is missing. Only its most recent data is safe: with older data it could
 /// contradict its earlier votes and acknowledgements.
@@ -103,6 +110,11 @@ pub trait Vfs: Debug + Send + Sync {
 
     /// How many bytes of the log a simulated disk writes per second. `None` for no limit.
     fn simulated_rate(&self) -> Option<u64> {
+        None
+    }
+
+    /// The same files for reading only, from the disk itself. `None` if no cache lies in between.
+    fn uncached(&self) -> Option<&dyn Vfs> {
         None
     }
 
@@ -268,6 +280,10 @@ impl Vfs for RealVfs {
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
         limits::free_bytes(dir)
+    }
+
+    fn uncached(&self) -> Option<&dyn Vfs> {
+        Some(&UncachedVfs)
     }
 
     /// Needs no right to write.

@@ -5,11 +5,17 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 
+use self::ReadingVfs::{ReadOnlyVfs, UncachedVfs};
+use super::uncached::UncachedFile;
 use super::{Lock, OsFile, OsVfs, Vfs, VfsFile, held_lock};
 
 /// Opens files only for reading, and refuses each change with `ReadOnlyFilesystem`. It may create the file of a lock.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct ReadOnlyVfs;
+#[derive(Debug, Clone, Copy)]
+pub enum ReadingVfs {
+    ReadOnlyVfs,
+    /// Bypasses the page cache.
+    UncachedVfs,
+}
 
 fn refused<T>() -> io::Result<T> {
     Err(ErrorKind::ReadOnlyFilesystem.into())
@@ -19,7 +25,7 @@ fn forbids_writing(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied)
 }
 
-impl Vfs for ReadOnlyVfs {
+impl Vfs for ReadingVfs {
     fn create_dir_all(&self, _: &Path) -> io::Result<()> {
         refused()
     }
@@ -29,7 +35,10 @@ impl Vfs for ReadOnlyVfs {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn VfsFile>> {
-        Ok(Arc::new(OsFile(File::open(path)?, OsVfs)))
+        Ok(match self {
+            ReadOnlyVfs => Arc::new(OsFile(File::open(path)?, OsVfs)),
+            UncachedVfs => Arc::new(UncachedFile::open(path)?),
+        })
     }
 
     fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
