@@ -32,7 +32,7 @@ use holdfast_base::mutant;
 use holdfast_base::sync::locked;
 use holdfast_base::types::Release;
 use holdfast_base::vfs::{
-    OsVfs, REPLACE_MEMBER, RESTORE_DIRECTORY, Vfs, create_dir_durably, replace_file,
+    OsVfs, REPLACE_MEMBER, RESTORE_DIRECTORY, Vfs, create_dir_durably, replace_file, without_advice,
 };
 
 /// The format of the engine's files: sled 1.0.0-alpha.124, with the pairs of `pieces.rs`.
@@ -93,6 +93,8 @@ pub struct StateDir {
     last_staged: AtomicU64,
     /// The states that [`StateDir::sweep`] removes. Any other may be under construction.
     replaced: Mutex<Vec<String>>,
+    /// What `CURRENT` should contain, if this process has loaded or written it. Locked while the file is replaced.
+    manifest: Mutex<Option<Manifest>>,
 }
 
 /// An engine, and what was loaded from it.
@@ -136,7 +138,7 @@ impl StagedState {
     ) -> io::Result<T> {
         read(self.engine.as_ref()).map_err(|error| {
             let (path, error) = (self.directory.path.display(), error.to_string());
-            let cause = error.split(REPLACE_MEMBER).next().unwrap_or_default().trim_end_matches("; ");
+            let cause = without_advice(&error);
             let text = format!(
                 "the new state in {path} cannot be read back, and replaces nothing ({cause}); start this member again"
             );
@@ -175,7 +177,8 @@ impl StateDir {
 
     /// Keeps states under `root` on the file system `vfs`, in engines opened by `engines`.
     pub fn new(root: PathBuf, vfs: Arc<dyn Vfs>, engines: Arc<dyn Engines>) -> StateDir {
-        StateDir { root, vfs, engines, last_staged: AtomicU64::new(0), replaced: Mutex::default() }
+        let (last_staged, replaced, manifest) = Default::default();
+        StateDir { root, vfs, engines, last_staged, replaced, manifest }
     }
 
     /// Keeps states under `root` on the real file system.
@@ -248,6 +251,7 @@ impl StateDir {
         for name in self.directories()?.iter().filter(|name| **name != current.name) {
             self.vfs.remove_dir_all(&self.root.join(name))?;
         }
+        *locked(&self.manifest) = Some(current.clone());
         Ok(current)
     }
 
@@ -385,7 +389,9 @@ impl StateDir {
         staged.verify()?;
         let directory = &mut staged.directory;
         self.sync_state_names()?;
-        let former = self.current()?;
+        // The file may have been damaged together with the state.
+        let known = locked(&self.manifest).clone();
+        let former = known.map_or_else(|| self.current(), |known| Ok(Some(known)))?;
         if mutant::is("named-state-removed") {
             self.set_current(&directory.name)?;
         }
@@ -439,8 +445,21 @@ impl StateDir {
         let release = Release::CURRENT.to_string();
         let state = Manifest { name: name.to_owned(), format: FORMAT, release };
         let text = state.to_text();
+        let mut known = locked(&self.manifest);
+        // After an error, the file may have either content.
+        *known = None;
         replace_file(self.vfs.as_ref(), &self.root.join(CURRENT), text.as_bytes())?;
-        Ok(state)
+        Ok(known.insert(state).clone())
+    }
+
+    /// Calls `visit` with the path of `CURRENT` and the content that it should have, if that is known. No state is activated
+    /// meanwhile.
+    pub fn with_current(
+        &self,
+        visit: impl FnOnce(&Path, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let known = locked(&self.manifest);
+        known.as_ref().map_or(Ok(()), |it| visit(&self.root.join(CURRENT), it.to_text().as_bytes()))
     }
 
     fn directories(&self) -> io::Result<Vec<String>> {

@@ -17,6 +17,7 @@
 //! | modules | |
 //! | --- | --- |
 //! | [`writer`], [`flat`], [`defect`] | passes batches to the engine on a thread of its own |
+//! | [`watchdog`] | abandons an engine that makes no progress |
 //! | [`home`], [`migration`] | the directories of the state, and their replacement |
 //! | [`packed`], [`blocks`] | packs records into blocks, above any engine |
 //! | [`sealed`] | proves that a loaded state is the stored one, above any engine |
@@ -25,6 +26,8 @@
 //! | [`memory`] | an engine for tests, and for the pairs of a backup |
 
 mod blocks;
+#[cfg(test)]
+mod check_tests;
 mod defect;
 mod flat;
 mod flushed;
@@ -37,11 +40,12 @@ mod repair;
 mod sealed;
 mod sled;
 mod sled_files;
+mod watchdog;
 mod writer;
 
 use std::io;
 
-pub use defect::panic_message;
+pub use defect::{is_damage, panic_message};
 pub use flat::FlatBatch;
 pub use flat::{DeferredPuts, PutVisitor};
 pub use home::{CURRENT, Engines, MemoryEngines, StagedState, StateDir, engines};
@@ -49,7 +53,9 @@ pub use memory::{Disk, Memory};
 pub use packed::{Packed, RECORD_PREFIX, record_key};
 pub use sled::Sled;
 pub use sled_files::{low_keys, state_bytes_read};
-pub use writer::{FlushObserver, StateWriter, StorageFault, WriterOptions};
+pub use writer::{
+    CheckStep, FlushObserver, REST_PER_WORK, StateWriter, StorageFault, WriterOptions,
+};
 
 /// Changes that become visible and durable together, or not at all.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -158,6 +164,33 @@ pub trait Engine: Send {
     /// Ends a load. Fails with `InvalidData` if the engine detects that it has returned other pairs than were stored.
     fn verify(&self) -> io::Result<()> {
         Ok(())
+    }
+
+    /// Continues to compare the pairs on the disk with those that were stored, for as long as `proceeds` returns true.
+    /// Everything must be flushed, but batches may be written between two calls. Returns true at the end of a check.
+    ///
+    /// # Errors
+    ///
+    /// If the pairs are damaged or cannot be read. The engine stays usable, and the next call begins a new check.
+    fn check(&mut self, _proceeds: &mut dyn FnMut() -> bool) -> io::Result<bool> {
+        self.verify().map(|()| true)
+    }
+
+    /// Calls `visit` with each pair on the disk from the [position](pieces::position) `from` on, past all caches.
+    /// Everything must be flushed. If it stops because `proceeds` returns false, it returns the position of the next pair.
+    ///
+    /// The default is for an engine without a disk, and never stops.
+    fn scan_disk(
+        &self,
+        _from: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]),
+        _proceeds: &mut dyn FnMut() -> bool,
+    ) -> io::Result<Option<Vec<u8>>> {
+        self.scan(&[], &mut |key, value| {
+            visit(key, value);
+            true
+        })?;
+        Ok(None)
     }
 
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;

@@ -368,6 +368,10 @@ impl Engine for Packed {
         self.engine.verify()
     }
 
+    fn check(&mut self, proceeds: &mut dyn FnMut() -> bool) -> io::Result<bool> {
+        self.engine.check(proceeds)
+    }
+
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         match classify_key(key)? {
             KeyKind::Record(revision) => self.get_record(revision),

@@ -70,6 +70,11 @@ impl StoredKey {
     }
 }
 
+/// The stored key of the first piece of `key`. A scan returns pairs in the order of their positions, however long their keys.
+pub fn position(key: &[u8]) -> Vec<u8> {
+    StoredKey::first(key).0
+}
+
 fn is_long(key: &[u8]) -> bool {
     key.len() > ORDERED_KEY_BYTES
 }

@@ -6,10 +6,13 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use super::flushed;
+use super::sled_files::damaged;
 use super::sled_files::metadata::{self, Files};
+use super::{flushed, pieces};
 use holdfast_base::mutant;
 use holdfast_base::vfs::{OsVfs, Vfs};
+
+const COOKIE: &str = "durability_cookie";
 
 /// Makes the database in `dir` safe for sled to open. The directory need not exist. Call [`ensure_closed`] first.
 ///
@@ -51,16 +54,36 @@ fn finish_merge(files: &Files) -> io::Result<()> {
     previous.iter().try_for_each(|id| fs::remove_file(files.snapshot(*id)))
 }
 
+/// Fails with `InvalidData` if sled would refuse the `durability_cookie` in `dir`, even after [`check_and_repair`].
+pub fn check_cookie(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
+    // A version, the pairs in a leaf, zeros, and a checksum.
+    let mut expected =
+        [&1_u16.to_le_bytes()[..], &(pieces::LEAF_FANOUT as u64).to_le_bytes()].concat();
+    expected.resize(60, 0);
+    expected.extend((crc32fast::hash(&expected) ^ 0xaf).to_le_bytes());
+    let path = dir.join(COOKIE);
+    match vfs.read(&path) {
+        Ok(bytes) if bytes.starts_with(&expected) || is_unwritten(&bytes) => Ok(()),
+        Ok(_) => Err(damaged(&path, 0, "it has other content than sled wrote")),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// After a power cut, an unsynced file is empty or contains zeros.
+fn is_unwritten(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
+}
+
 /// Repairs a database whose `durability_cookie` was emptied by a power cut.
 ///
 /// sled writes this file once, when the database is created, and relies on the program `sync` to make it
 /// durable. The file only contains the number of pairs in a leaf, which is the same for all our databases, and
 /// sled recreates it if it is missing.
 fn remove_unwritten_cookie(path: &Path) -> io::Result<()> {
-    let cookie = path.join("durability_cookie");
+    let cookie = path.join(COOKIE);
     match fs::read(&cookie) {
-        // After a power cut, an unsynced file is empty or contains zeros.
-        Ok(bytes) if bytes.iter().all(|byte| *byte == 0) => fs::remove_file(cookie),
+        Ok(bytes) if is_unwritten(&bytes) => fs::remove_file(cookie),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }

@@ -10,6 +10,9 @@
 //!
 //! A write asks the engine for the pair that it replaces. If that answer is wrong, so is the sum, and the next check fails.
 //! The check adds up what the scans of a load have returned, so it reads almost nothing a second time.
+//!
+//! A running member checks its disk in steps, between which batches are written. A write before the position of that check
+//! changes the check's sum just as it changes the seal. Any other write is read later. So the two agree at the end.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -19,7 +22,7 @@ use std::path::{Path, PathBuf};
 use foldhash::quality::RandomState;
 
 use super::flat::Kind;
-use super::{Batch, Engine};
+use super::{Batch, Engine, pieces};
 use holdfast_base::mutant;
 use holdfast_base::vfs::REPLACE_MEMBER;
 
@@ -38,13 +41,25 @@ pub(super) struct Sealed {
     scanned: RefCell<HashMap<u8, u64>>,
     /// Whether the check has passed, and nothing was written or scanned since.
     is_verified: Cell<bool>,
+    /// The unfinished check of the disk.
+    check: Option<DiskCheck>,
+}
+
+#[derive(Default)]
+struct DiskCheck {
+    /// The position of the next pair.
+    next: Vec<u8>,
+    /// The sum of the pairs before it.
+    sum: u64,
+    /// Whether the stored seal was right when it was read.
+    has_seal: bool,
 }
 
 impl Sealed {
     /// For a state that has a seal. It is checked by [`Engine::verify`], and at the latest before the first write.
     pub fn open(engine: Box<dyn Engine>, dir: &Path) -> Sealed {
-        let (sum, scanned, is_verified) = Default::default();
-        Sealed { engine, dir: dir.to_owned(), sum, scanned, is_verified }
+        let (sum, scanned, is_verified, check) = Default::default();
+        Sealed { engine, dir: dir.to_owned(), sum, scanned, is_verified, check }
     }
 
     /// Seals the pairs that `engine` has now, without a flush. Damage from before is never detected.
@@ -75,14 +90,26 @@ impl Sealed {
         Ok(self.engine.get(key)?.map_or(0, |value| hash(key, &value)))
     }
 
-    /// The sum after `batch`, if the pairs add up to `sum` before it.
-    fn sum_after(&self, batch: &Batch, mut sum: u64) -> io::Result<u64> {
+    /// The sum that the pairs should have, which a state must have proved before it is used.
+    fn verified_sum(&self) -> io::Result<u64> {
+        if self.sum.get().is_none() {
+            self.verify()?;
+        }
+        Ok(self.sum.get().expect("the check has passed"))
+    }
+
+    /// The sum after `batch`, if the pairs add up to `sum` before it. Adjusts the check of the disk likewise.
+    fn sum_after(&mut self, batch: &Batch, mut sum: u64) -> io::Result<u64> {
         let keys = batch.changes.len() + batch.garbage.len();
         let mut written = HashMap::with_capacity_and_hasher(keys, RandomState::default());
         for (kind, key, value) in batch.items() {
             let new = if kind == Kind::Remove { 0 } else { hash(key, value) };
             let old = written.insert(key, new).map_or_else(|| self.stored_hash(key), Ok)?;
-            sum = sum.wrapping_sub(old).wrapping_add(new);
+            let change = new.wrapping_sub(old);
+            sum = sum.wrapping_add(change);
+            if let Some(check) = self.check.as_mut().filter(|it| pieces::position(key) < it.next) {
+                check.sum = check.sum.wrapping_add(change);
+            }
         }
         Ok(sum)
     }
@@ -90,10 +117,7 @@ impl Sealed {
 
 impl Engine for Sealed {
     fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
-        if self.sum.get().is_none() {
-            self.verify()?;
-        }
-        let sum = self.sum_after(batch, self.sum.get().expect("the check has passed"))?;
+        let sum = self.sum_after(batch, self.verified_sum()?)?;
         put_seal(batch, sum);
         self.scanned.get_mut().clear();
         self.is_verified.set(false);
@@ -120,6 +144,21 @@ impl Engine for Sealed {
         self.engine.verify()?;
         self.is_verified.set(true);
         Ok(())
+    }
+
+    fn check(&mut self, proceeds: &mut dyn FnMut() -> bool) -> io::Result<bool> {
+        let expected = self.verified_sum()?;
+        let DiskCheck { next, mut sum, mut has_seal } = self.check.take().unwrap_or_default();
+        let mut visit = |key: &[u8], value: &[u8]| match key {
+            SEAL_KEY => has_seal = decode(value) == Some(expected),
+            _ => sum = sum.wrapping_add(hash(key, value)),
+        };
+        let Some(next) = self.engine.scan_disk(&next, &mut visit, proceeds)? else {
+            let seal = (has_seal || sum != expected).then_some(expected);
+            return check(&self.dir, seal, sum).map(|()| true);
+        };
+        self.check = Some(DiskCheck { next, sum, has_seal });
+        Ok(false)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -21,7 +21,9 @@
 //!   pages that were overwritten since. So the log is checked first, see [`flushed`].
 //! - It does the same after a failed read, also in its background work, and then deletes the log. The seal above this
 //!   engine detects the loss, see [`super::sealed`].
-//! - If its leaves do not fit together, a read loops forever. So a load reads the files without sled, see [`Reader`].
+//! - If its leaves do not fit together, a read loops forever. So a load reads the files without sled, see [`Reader`],
+//!   and later reads are watched, see [`super::watchdog`].
+//! - Closing it flushes once more, and aborts the process if that fails. So nothing is left for that flush, see [`settle`].
 //! - After a crash during an opening, the next one can delete the only snapshot of the metadata. So the interrupted
 //!   work is completed first, see [`repair`].
 
@@ -33,12 +35,13 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use super::defect::{catch_panic, is_damage, is_defect, is_panic, with_text};
+use super::defect::{catch_panic, is_damage, is_defect, is_malfunction, with_text};
 use super::sled_files::Reader;
+use super::watchdog::brief;
 use super::{Batch, Change, Engine, flushed, pieces, repair};
 use holdfast_base::memory::policy::{Capacity, Decision, Sample, decide};
 use holdfast_base::metrics::{anonymous_memory_bytes, memory_limit_bytes, return_unused_memory};
-use holdfast_base::vfs::{OsVfs, REPLACE_MEMBER, raise_file_limit, remedy};
+use holdfast_base::vfs::{OsVfs, REPLACE_MEMBER, UncachedVfs, raise_file_limit, remedy};
 
 type Db = ::sled::Db<{ pieces::LEAF_FANOUT }>;
 
@@ -48,6 +51,9 @@ const FLUSHER_INTERVAL_MS: usize = 100 * 365 * 24 * 60 * 60 * 1000;
 /// How many times, and at what interval, opening is tried while the directory is locked.
 const LOCK_ATTEMPTS: u32 = 50;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Each flush that moves leaves frees fewer slots than the one before, so [`settle`] needs only a few.
+const MAX_SETTLING_FLUSHES: u32 = 64;
 
 const ZSTD_LEVEL: i32 = 1;
 
@@ -148,13 +154,39 @@ impl Sled {
         Ok(result)
     }
 
+    /// Everything must be flushed. After an error the handle stays open.
+    fn close(&self) -> io::Result<()> {
+        self.guarded(settle)?;
+        drop(self.db.take());
+        Ok(())
+    }
+
     /// Frees the memory of the cache. Everything must be flushed.
     fn reopen(&self) -> io::Result<()> {
-        drop(self.db.take());
+        self.close()?;
         self.db.replace(Some(open_db(&self.path, self.cache_bytes, Files::Flushed)?));
         self.written_since_open.set(0);
         Ok(())
     }
+}
+
+/// Flushes until the next flush would neither read nor write.
+///
+/// Even without changes, a flush moves leaves from the end of a sparse file. It chooses them by the free slots, and a slot becomes
+/// free only some flushes after its leaf has left. So only a flush that has neither moved nor freed anything proves that the
+/// next one moves nothing.
+fn settle(db: &Db) -> io::Result<()> {
+    let freed_slots = || db.stats().cache.heap.allocator.heap_slots_freed;
+    for _ in 0..MAX_SETTLING_FLUSHES {
+        let freed_before = freed_slots();
+        let moved = db.flush()?.objects_flushed;
+        // A flush skips the leaves that it cannot read.
+        db.check_error()?;
+        if moved == 0 && freed_slots() == freed_before {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Adds to an error which database failed, and what to do about it.
@@ -162,7 +194,7 @@ fn add_context(path: &Path, error: io::Error) -> io::Error {
     let (path, kind) = (path.display(), error.kind());
     let text = if is_damage(&error) {
         format!("the database in {path} is damaged: {error}; {REPLACE_MEMBER}")
-    } else if is_panic(&error) {
+    } else if is_malfunction(&error) {
         format!(
             "the database in {path}: {error}; start this member again, and if this repeats, {REPLACE_MEMBER}"
         )
@@ -241,8 +273,8 @@ impl Engine for Sled {
                     Change::Remove { .. } => None,
                 };
                 pieces::write(change.key(), value, |key, piece| match piece {
-                    Some(piece) => db.insert(key, piece),
-                    None => db.remove(key),
+                    Some(piece) => brief(|| db.insert(key, piece)),
+                    None => brief(|| db.remove(key)),
                 })?;
             }
             Ok(())
@@ -276,12 +308,34 @@ impl Engine for Sled {
         Ok(())
     }
 
+    fn scan_disk(
+        &self,
+        from: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]),
+        proceeds: &mut dyn FnMut() -> bool,
+    ) -> io::Result<Option<Vec<u8>>> {
+        repair::check_cookie(&UncachedVfs, &self.path)?;
+        let mut reader = Reader::open_beside_sled(&UncachedVfs, &self.path)?;
+        let (mut continues, mut next) = (true, None);
+        let mut visit = |key: &[u8], value: &[u8]| {
+            if continues {
+                visit(key, value);
+                continues = proceeds();
+            } else {
+                next = Some(pieces::position(key));
+            }
+            next.is_none()
+        };
+        pieces::scan(&[], &mut visit, |prefix, visit| reader.scan_from(from, prefix, visit))?;
+        Ok(next)
+    }
+
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         match self.reader.take() {
             Some(reader) => {
                 self.read(Ok(reader), |reader| pieces::read(key, |key| reader.get(key)))
             }
-            None => self.guarded(|db| pieces::read(key, |key| db.get(key))),
+            None => self.guarded(|db| pieces::read(key, |key| brief(|| db.get(key)))),
         }
     }
 
@@ -309,8 +363,7 @@ impl Engine for Sled {
 
 impl Drop for Sled {
     fn drop(&mut self) {
-        // Flush here, because a failure of sled's own flusher at shutdown aborts the process.
-        if self.flush_and_record().is_err() {
+        if self.flush_and_record().and_then(|()| self.close()).is_err() {
             mem::forget(self.db.take());
         }
     }
@@ -319,4 +372,4 @@ impl Drop for Sled {
 #[cfg(test)]
 mod sweep_tests;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -26,8 +26,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 
 use self::leaf::{Leaf, Location};
+use self::metadata::Files;
 use super::flushed;
 use holdfast_base::vfs::{REPLACE_MEMBER, Vfs};
+
+/// A merge changes about three names, and at most two merges are pending.
+const OPEN_ATTEMPTS: u32 = 10;
 
 static LEAF_BYTES_READ: AtomicU64 = AtomicU64::new(0);
 
@@ -64,16 +68,40 @@ impl<'a> Reader<'a> {
         Ok(Reader { vfs, dir: dir.to_owned(), leaves, latest: None, guesses: BTreeMap::new() })
     }
 
+    /// As [`Reader::open`], for a database that sled has open but does not flush. A thread of sled may still be merging the
+    /// metadata, which adds a file and then removes others. So only a result between two equal listings counts.
+    pub fn open_beside_sled(vfs: &'a dyn Vfs, dir: &Path) -> io::Result<Reader<'a>> {
+        for _ in 0..OPEN_ATTEMPTS {
+            let before = Files::list(vfs, dir)?;
+            let reader = Reader::open(vfs, dir);
+            if Files::list(vfs, dir)? == before {
+                return reader;
+            }
+        }
+        Err(io::Error::other(format!("{}: its metadata keep changing", dir.display())))
+    }
+
     /// As [`super::Engine::scan`], for the pairs as sled has them.
     pub fn scan(
         &mut self,
         prefix: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> io::Result<()> {
-        let first = self.leaves.partition_point(|(low_key, _)| low_key <= prefix).saturating_sub(1);
+        self.scan_from(prefix, prefix, visit)
+    }
+
+    /// As [`Reader::scan`], without the keys before `from`, which must begin with `prefix`.
+    pub fn scan_from(
+        &mut self,
+        from: &[u8],
+        prefix: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> io::Result<()> {
+        let first = self.leaves.partition_point(|(low_key, _)| low_key <= from).saturating_sub(1);
         for position in first..self.leaves.len() {
             let leaf = self.leaf(position)?;
-            let mut matching = leaf.pairs.iter().filter(|(key, _)| key.starts_with(prefix));
+            let later = leaf.pairs.iter().skip_while(|(key, _)| key < from);
+            let mut matching = later.filter(|(key, _)| key.starts_with(prefix));
             let continues = matching.all(|(key, value)| visit(key, value));
             if !continues || !leaf.next.as_ref().is_some_and(|next| next.starts_with(prefix)) {
                 break;

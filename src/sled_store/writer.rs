@@ -9,19 +9,21 @@
 //! never reordered, so a crash always leaves a former state of the machine. The log may be purged up to the
 //! durable index and no further.
 //!
-//! After a defect of the engine, batches are discarded and flushes wait, until [`StateWriter::rewrite`] brings the whole
+//! After a defect of the engine, batches are discarded and flushes wait, until [`StateWriter::rewrite`] has brought the whole
 //! state. Any other error ends all writing. It is published as a fault, every later call returns it, and the member stops.
 
+mod check;
 mod worker;
 
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, oneshot, watch};
 
+pub use self::check::{CheckStep, REST_PER_WORK};
 use self::worker::{Stopped, Worker};
 use super::{Batch, Engine, FlatBatch};
 use holdfast_base::vfs::DiskActivity;
@@ -45,6 +47,8 @@ pub struct WriterOptions {
     pub flush_interval: Duration,
     /// Receives the duration of each flush, on the writer's thread. Must return at once.
     pub flush_observer: Option<FlushObserver>,
+    /// An engine has a defect if it spends this much CPU time on one key.
+    pub spin_limit: Duration,
 }
 
 /// A callback for the duration of each flush.
@@ -59,6 +63,7 @@ impl Default for WriterOptions {
             flush_bytes: 16 << 20,
             flush_interval: Duration::from_secs(2),
             flush_observer: None,
+            spin_limit: Duration::from_secs(5),
         }
     }
 }
@@ -71,6 +76,12 @@ pub struct StorageFault {
     pub message: String,
 }
 
+impl StorageFault {
+    fn new(error: &io::Error) -> StorageFault {
+        StorageFault { kind: error.kind(), message: error.to_string() }
+    }
+}
+
 impl From<StorageFault> for io::Error {
     fn from(fault: StorageFault) -> io::Error {
         io::Error::new(fault.kind, fault)
@@ -81,7 +92,6 @@ impl From<StorageFault> for io::Error {
 /// see [`StateWriter::close`].
 pub struct StateWriter {
     execution: Execution,
-    queue_bytes: u32,
     /// Incremented when a wait for queue capacity starts and again when it ends, so it is odd during a wait.
     waits: AtomicU64,
     shared: Arc<Shared>,
@@ -112,6 +122,9 @@ impl Drop for WaitGuard<'_> {
 /// What the handle and the worker share.
 struct Shared {
     capacity: Arc<Semaphore>,
+    queue_bytes: u32,
+    /// The queued messages other than batches. A caller waits for each.
+    urgent_messages: AtomicUsize,
     work: DiskActivity,
     durable: watch::Sender<u64>,
     fault: watch::Sender<Option<StorageFault>>,
@@ -130,6 +143,8 @@ enum Message {
     Replace { engine: Box<dyn Engine>, index: u64, old: oneshot::Sender<Option<Box<dyn Engine>>> },
     Rewrite { index: u64, write: WriteState },
     Written { done: oneshot::Sender<()> },
+    Check { done: oneshot::Sender<CheckStep> },
+    Condemn { done: oneshot::Sender<()> },
     Close { engine: oneshot::Sender<Box<dyn Engine>> },
 }
 
@@ -149,6 +164,7 @@ impl StateWriter {
         let (queue, messages) = mpsc::channel();
         let (mut worker, handle) = StateWriter::with_worker(engine, index, options);
         worker.shared.work.start_clock();
+        worker.watch_engine();
         let thread = thread::Builder::new()
             .name("state-writer".to_owned())
             .spawn(move || worker.run(&messages))?;
@@ -175,6 +191,8 @@ impl StateWriter {
         let queue_bytes = u32::try_from(options.queue_bytes).unwrap_or(u32::MAX);
         let shared = Arc::new(Shared {
             capacity: Arc::new(Semaphore::new(queue_bytes as usize)),
+            queue_bytes,
+            urgent_messages: AtomicUsize::new(0),
             work: DiskActivity::default(),
             durable: watch::Sender::new(index),
             fault: watch::Sender::new(None),
@@ -183,12 +201,7 @@ impl StateWriter {
             size_bytes: AtomicU64::new(engine.size_bytes()),
         });
         let worker = Worker::new(engine, index, options, shared.clone());
-        (worker, move |execution| StateWriter {
-            execution,
-            queue_bytes,
-            waits: AtomicU64::new(0),
-            shared,
-        })
+        (worker, move |execution| StateWriter { execution, waits: AtomicU64::new(0), shared })
     }
 
     /// Whether it has no thread, as in a simulation.
@@ -212,7 +225,7 @@ impl StateWriter {
     }
 
     pub async fn send_flat(&self, index: u64, batch: FlatBatch) -> io::Result<()> {
-        let weight = u32::try_from(weight(&batch)).unwrap_or(u32::MAX).min(self.queue_bytes);
+        let weight = u32::try_from(weight(&batch)).unwrap_or(u32::MAX).min(self.shared.queue_bytes);
         let permit = match Arc::clone(&self.shared.capacity).try_acquire_many_owned(weight) {
             Err(TryAcquireError::NoPermits) => {
                 let _guard = WaitGuard::begin(&self.waits);
@@ -275,7 +288,7 @@ impl StateWriter {
     }
 
     /// Cures a defect: continues with the engine that `write` returns, which must hold the durable state at `index`.
-    /// `write` runs on the writer's thread, so later batches are queued meanwhile. Its error is a fault.
+    /// `write` runs on the writer's thread, so later batches are queued meanwhile. If it fails, the defect is published again.
     ///
     /// Only the task that sends batches may call this, and only while [`StateWriter::has_defect`].
     ///
@@ -289,6 +302,32 @@ impl StateWriter {
     ) -> io::Result<()> {
         self.shared.defect.send_replace(None);
         self.submit(Message::Rewrite { index, write: Box::new(write) })
+    }
+
+    /// Runs the next step of a check, which reads the stored state from the disk. It takes a few seconds at most, and does nothing
+    /// while the writer has a backlog or a defect.
+    ///
+    /// After a check has found the state damaged or unreadable, the durable index stays until another check passes, or
+    /// another engine has the state. So the log keeps all entries since the last state that may be good.
+    ///
+    /// # Errors
+    ///
+    /// The fault, if the engine has failed.
+    pub async fn check(&self) -> io::Result<CheckStep> {
+        let (done, step) = oneshot::channel();
+        self.submit(Message::Check { done })?;
+        self.await_response(step).await
+    }
+
+    /// If the last check of the present engine has found it damaged or unreadable, makes that a defect.
+    ///
+    /// # Errors
+    ///
+    /// The fault, if the engine has failed.
+    pub async fn condemn(&self) -> io::Result<()> {
+        let (done, condemned) = oneshot::channel();
+        self.submit(Message::Condemn { done })?;
+        self.await_response(condemned).await
     }
 
     /// Returns when the writer has taken all batches sent before.
@@ -328,7 +367,7 @@ impl StateWriter {
         self.shared.fault.subscribe()
     }
 
-    /// Becomes `Some` when the engine reports damage or panics. The receiver must then have [`StateWriter::rewrite`] called.
+    /// Becomes `Some` when the engine reports damage, panics or spins. The receiver must then have [`StateWriter::rewrite`] called.
     /// While no receiver exists, a defect is a fault.
     pub fn defects(&self) -> watch::Receiver<Option<StorageFault>> {
         self.shared.defect.subscribe()
@@ -349,9 +388,12 @@ impl StateWriter {
     }
 
     fn submit(&self, message: Message) -> io::Result<()> {
+        let urgent = message.is_urgent();
+        if urgent {
+            self.shared.urgent_messages.fetch_add(1, Ordering::Relaxed);
+        }
         match &self.execution {
             Execution::Thread { queue, thread } => {
-                let urgent = !matches!(message, Message::Batch { .. });
                 queue.send(message).map_err(|_| self.shared.error())?;
                 if urgent {
                     thread.thread().unpark();
@@ -370,7 +412,18 @@ impl StateWriter {
     }
 }
 
+impl Message {
+    fn is_urgent(&self) -> bool {
+        !matches!(self, Message::Batch { .. })
+    }
+}
+
 impl Shared {
+    /// Whether a quarter of the queue is full.
+    fn has_backlog(&self) -> bool {
+        self.capacity.available_permits() < self.queue_bytes as usize / 4 * 3
+    }
+
     /// The error for a call that the writer did not answer.
     fn error(&self) -> io::Error {
         match &*self.fault.borrow() {

@@ -246,7 +246,7 @@ fn a_lost_snapshot_or_flushed_log_is_refused_and_not_replaced() {
 }
 
 /// Returns the files below `dir` that are not empty.
-fn files_below(dir: &Path) -> Vec<std::path::PathBuf> {
+pub fn files_below(dir: &Path) -> Vec<std::path::PathBuf> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
         if entry.file_type().unwrap().is_dir() {

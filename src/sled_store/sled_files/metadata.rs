@@ -33,6 +33,7 @@ const FRAME_CHECKSUM_BYTES: usize = 4;
 const TREE: u64 = 1;
 
 /// The numbers of the metadata files of a database, in ascending order.
+#[derive(PartialEq, Eq)]
 pub struct Files {
     pub dir: PathBuf,
     pub snapshots: Vec<u64>,

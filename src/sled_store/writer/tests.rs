@@ -1,5 +1,7 @@
 //! Tests the guarantees of the writer: order, size limit, durability, the cure of a defect, and a stop at the first fault.
 
+use std::assert_matches;
+
 use super::*;
 use crate::{Disk, Memory};
 
@@ -37,6 +39,7 @@ struct Probe {
     arrived: mpsc::Sender<usize>,
     leave: Option<mpsc::Receiver<()>>,
     applies: u32,
+    checks: std::vec::IntoIter<io::Error>,
     after: Box<dyn FnMut(u32) -> io::Result<()> + Send>,
 }
 
@@ -53,6 +56,9 @@ impl Engine for Probe {
     }
     fn flush(&mut self) -> io::Result<()> {
         self.memory.flush()
+    }
+    fn check(&mut self, _: &mut dyn FnMut() -> bool) -> io::Result<bool> {
+        self.checks.next().map_or(Ok(true), Err)
     }
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         self.memory.get(key)
@@ -78,6 +84,7 @@ fn gated() -> (Box<Probe>, Gate) {
         arrived,
         leave: Some(leaves),
         applies: 0,
+        checks: Default::default(),
         after: Box::new(|_| Ok(())),
     };
     (Box::new(probe), Gate { arrived: arrivals, leave })
@@ -89,6 +96,7 @@ fn failing(disk: &Disk, after: impl FnMut(u32) -> io::Result<()> + Send + 'stati
         arrived: mpsc::channel().0,
         leave: None,
         applies: 0,
+        checks: Default::default(),
         after: Box::new(after),
     })
 }
@@ -317,11 +325,71 @@ async fn after_a_defect_only_flushes_wait_for_the_new_state() {
 }
 
 #[tokio::test]
-async fn a_defect_is_a_fault_if_its_cure_fails_or_can_no_longer_come() {
+async fn a_failed_cure_can_be_repeated() {
     let (writer, _defects) = with_defect(&Disk::default(), false).await;
     writer.rewrite(2, |_| Err(io::ErrorKind::StorageFull.into())).unwrap();
-    assert_eq!(writer.flush().await.unwrap_err().kind(), io::ErrorKind::StorageFull);
+    writer.send(3, paired_keys(3)).await.unwrap();
+    writer.written().await.unwrap();
+    assert!(writer.has_defect() && *writer.durable().borrow() == 1);
+    writer.rewrite(3, |_| Ok(Box::new(Memory::new()))).unwrap();
+    assert_eq!(writer.flush().await.unwrap(), 3);
+}
 
+/// A writer at index 1, whose checks end with `errors`, and then pass.
+async fn with_checks(errors: Vec<io::Error>) -> StateWriter {
+    let mut engine = failing(&Disk::default(), |_| Ok(()));
+    engine.checks = errors.into_iter();
+    let writer = StateWriter::start(engine, 0, no_automatic_flush()).unwrap();
+    writer.send(1, paired_keys(1)).await.unwrap();
+    writer
+}
+
+#[tokio::test]
+async fn the_durable_index_stays_until_a_suspicion_is_settled() {
+    let writer = with_checks(vec![io::ErrorKind::InvalidData.into()]).await;
+    let _defects = writer.defects();
+    assert_matches!(writer.check().await, Ok(CheckStep::Failed(_)));
+    writer.send(2, paired_keys(2)).await.unwrap();
+    writer.flush().await.unwrap();
+    assert_eq!(*writer.durable().borrow(), 1);
+    assert_matches!(writer.check().await, Ok(CheckStep::Passed));
+    assert_eq!(*writer.durable().borrow(), 2);
+    writer.condemn().await.unwrap();
+    assert!(!writer.has_defect());
+}
+
+#[tokio::test]
+async fn only_the_engine_that_a_check_has_found_damaged_is_condemned() {
+    use io::ErrorKind::{InvalidData, OutOfMemory};
+    for (kind, is_replaced) in [(InvalidData, false), (InvalidData, true), (OutOfMemory, false)] {
+        let writer = with_checks(vec![kind.into()]).await;
+        let _defects = writer.defects();
+        assert_matches!(writer.check().await, Ok(CheckStep::Failed(_)));
+        if is_replaced {
+            writer.replace(Box::new(Memory::new()), 9).await.unwrap();
+        }
+        writer.condemn().await.unwrap();
+        assert_eq!(writer.has_defect(), kind == InvalidData && !is_replaced);
+    }
+}
+
+#[tokio::test]
+async fn a_check_yields_to_a_backlog() {
+    let (mut engine, gate) = gated();
+    engine.checks = vec![io::ErrorKind::InvalidData.into()].into_iter();
+    let options = WriterOptions { queue_bytes: 400, ..no_automatic_flush() };
+    let writer = StateWriter::start(engine, 0, options).unwrap();
+    writer.send(1, paired_keys(1)).await.unwrap();
+    let queue_more = async {
+        writer.send(2, batch(&[("key", "value")])).await.unwrap();
+        (0..2).for_each(|_| gate.leave.send(()).unwrap());
+    };
+    let (step, ()) = tokio::join!(biased; writer.check(), queue_more);
+    assert_matches!(step, Ok(CheckStep::Unfinished));
+}
+
+#[tokio::test]
+async fn a_defect_is_a_fault_if_its_cure_can_no_longer_come() {
     let (writer, defects) = with_defect(&Disk::default(), false).await;
     let abandon = async { writer.written().await.map(|()| drop(defects)) };
     let (flushed, _) = tokio::join!(biased; writer.flush(), abandon);

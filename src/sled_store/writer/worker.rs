@@ -10,10 +10,13 @@ use std::time::Instant;
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::{Message, Shared, StorageFault, WriterOptions, weight};
-use crate::defect::{catch_panic, is_defect};
+use super::check::{CheckStep, Pace};
+use super::{Message, Shared, StorageFault, WriteState, WriterOptions, weight};
+use crate::defect::{catch_panic, is_damage, is_defect};
+use crate::watchdog::Watchdog;
 use crate::{Engine, FlatBatch};
 use holdfast_base::metrics::return_unused_memory;
+use holdfast_base::vfs::{is_unreadable, without_advice};
 
 /// Smaller flushes measure the latency of the disk, not its throughput.
 const MIN_MEASURED_BYTES: u64 = 1 << 20;
@@ -35,6 +38,10 @@ pub(super) struct Worker {
     unflushed_bytes: usize,
     /// The callers that wait for the next flush.
     flushes: Vec<oneshot::Sender<u64>>,
+    /// `None` if the engine runs on the caller's thread.
+    watchdog: Option<Watchdog>,
+    /// What the last check of this engine has found, if that may be damage.
+    suspicion: Option<StorageFault>,
 }
 
 enum Condition {
@@ -53,7 +60,13 @@ impl Worker {
         shared: Arc<Shared>,
     ) -> Worker {
         let engine = Condition::Sound(engine);
-        Worker { engine, options, shared, applied, unflushed_bytes: 0, flushes: Vec::new() }
+        let (unflushed_bytes, flushes, watchdog, suspicion) = Default::default();
+        Worker { engine, options, shared, applied, unflushed_bytes, flushes, watchdog, suspicion }
+    }
+
+    /// Runs the engine on another thread from now on, which is abandoned if it spins.
+    pub fn watch_engine(&mut self) {
+        self.watchdog = Some(Watchdog::new(self.options.spin_limit));
     }
 
     /// The main loop of the thread. Ends when the handle is dropped, the engine is returned, or a fault occurs.
@@ -101,12 +114,17 @@ impl Worker {
             }
             if self.unflushed_bytes == 0 {
                 unflushed_since = None;
+            } else {
+                unflushed_since.get_or_insert_with(Instant::now);
             }
         }
     }
 
     /// A response cannot be sent if its caller was cancelled, which does not matter.
     pub fn handle(&mut self, message: Message) -> Result<(), Stopped> {
+        if message.is_urgent() {
+            self.shared.urgent_messages.fetch_sub(1, Ordering::Relaxed);
+        }
         match message {
             Message::Batch { index, batch, permit } => {
                 self.apply(MergedBatch::new(index, batch, permit))?;
@@ -119,18 +137,18 @@ impl Worker {
                 self.shared.defect.send_replace(None);
                 _ = old.send(self.replace(engine, index)?);
             }
-            Message::Rewrite { index, write } => match catch_panic(|| write(&self.shared.work)) {
-                Ok(engine) => _ = self.replace(engine, index)?,
-                Err(error) => {
-                    let message =
-                        format!("rewriting it after an engine failure has failed: {error}");
-                    return Err(self.fail(StorageFault { kind: error.kind(), message }));
-                }
-            },
+            Message::Rewrite { index, write } => self.rewrite(index, write)?,
             Message::Written { .. } if matches!(self.engine, Condition::Gone) => {
                 return Err(Stopped);
             }
             Message::Written { done } => _ = done.send(()),
+            Message::Check { done } => _ = done.send(self.check()?),
+            Message::Condemn { done } => {
+                if let Some(damage) = self.suspicion.take() {
+                    self.declare_defect(damage)?;
+                }
+                _ = done.send(());
+            }
             Message::Close { engine } => {
                 self.flush()?;
                 self.shared.capacity.close();
@@ -156,6 +174,7 @@ impl Worker {
             Condition::Gone => return Err(Stopped),
         };
         self.shared.is_rewriting.store(false, Ordering::Relaxed);
+        self.suspicion = None;
         // Flush in any case, because the code that built the engine may not have done it.
         (self.engine, self.applied, self.unflushed_bytes) = (Condition::Sound(engine), index, 1);
         self.flush()?;
@@ -165,11 +184,11 @@ impl Worker {
     fn apply(&mut self, merged: MergedBatch) -> Result<(), Stopped> {
         let MergedBatch { first_index, index, parts, weight, permit } = merged;
         let applied = self.applied;
-        if weight >= LARGE_BATCH_BYTES {
-            return_unused_memory();
-        }
         self.shared.work.begin(weight as u64);
-        self.call(|engine| {
+        self.call(move |engine| {
+            if weight >= LARGE_BATCH_BYTES {
+                return_unused_memory();
+            }
             if first_index < applied {
                 let text =
                     format!("a batch of index {first_index} was queued after index {applied}");
@@ -178,7 +197,7 @@ impl Worker {
             engine.write_flat(&parts)
         })?;
         self.shared.work.end();
-        drop((parts, permit));
+        drop(permit);
         self.applied = index;
         self.unflushed_bytes += weight;
         if self.unflushed_bytes >= self.options.flush_bytes { self.flush() } else { Ok(()) }
@@ -189,7 +208,7 @@ impl Worker {
         if self.unflushed_bytes > 0 {
             self.flush_engine()?;
         }
-        if self.call(|_| Ok(()))?.is_some() {
+        if self.is_sound()? {
             self.flushes.drain(..).for_each(|done| _ = done.send(self.applied));
         }
         Ok(())
@@ -199,7 +218,7 @@ impl Worker {
         let observer = self.options.flush_observer.clone();
         let bytes = self.unflushed_bytes as u64;
         self.shared.work.begin(bytes);
-        let size_bytes = self.call(|engine| {
+        let size_bytes = self.call(move |engine| {
             match observer {
                 Some(observer) => {
                     let started = now();
@@ -218,37 +237,113 @@ impl Worker {
         }
         self.shared.size_bytes.store(size_bytes, Ordering::Relaxed);
         self.unflushed_bytes = 0;
-        self.shared.durable.send_replace(self.applied);
+        if self.suspicion.is_none() {
+            self.shared.durable.send_replace(self.applied);
+        }
         Ok(())
     }
 
-    /// All access to the engine goes through here. Returns `None` if it has a defect that will be cured.
-    fn call<T>(
-        &mut self,
-        work: impl FnOnce(&mut dyn Engine) -> io::Result<T>,
-    ) -> Result<Option<T>, Stopped> {
-        let has_cure = !self.shared.defect.is_closed();
-        let error = match &mut self.engine {
-            Condition::Sound(engine) => match catch_panic(|| work(engine.as_mut())) {
-                Ok(value) => return Ok(Some(value)),
-                Err(error) => error,
-            },
-            Condition::Defective(_) if has_cure => return Ok(None),
-            Condition::Defective(defect) => {
-                let defect = defect.clone();
-                return Err(self.fail(defect));
-            }
-            Condition::Gone => return Err(Stopped),
-        };
-        let fault = StorageFault { kind: error.kind(), message: error.to_string() };
-        if !has_cure || !is_defect(&error) {
-            return Err(self.fail(fault));
+    fn check(&mut self) -> Result<CheckStep, Stopped> {
+        // A suspicion keeps the log from being purged, so it must be settled even under load.
+        if self.shared.has_backlog() && self.suspicion.is_none() {
+            return Ok(CheckStep::Unfinished);
         }
-        tracing::error!(%error, "the storage engine has failed; writing a new state from memory");
-        self.engine = Condition::Defective(fault.clone());
+        self.flush()?;
+        let mut pace = Pace::begin(self.shared.clone());
+        self.shared.work.begin(0);
+        let found = self.call(move |engine| Ok(engine.check(&mut || pace.proceeds())))?;
+        self.shared.work.end();
+        Ok(match found {
+            None | Some(Ok(false)) => CheckStep::Unfinished,
+            Some(Ok(true)) => {
+                if self.suspicion.take().is_some() {
+                    self.shared.durable.send_replace(self.applied);
+                }
+                CheckStep::Passed
+            }
+            Some(Err(error)) => {
+                if is_damage(&error) || is_unreadable(&error) {
+                    self.suspicion = Some(StorageFault::new(&error));
+                }
+                CheckStep::Failed(error)
+            }
+        })
+    }
+
+    fn rewrite(&mut self, index: u64, write: WriteState) -> Result<(), Stopped> {
+        let shared = self.shared.clone();
+        let written = self.run_watched(move || write(&shared.work));
+        self.shared.work.end();
+        match written {
+            Ok(engine) => self.replace(engine, index).map(drop),
+            // The only good copy of the state may be in memory, so the member must not stop.
+            Err(error) => {
+                let message = format!("rewriting it has failed: {error}");
+                self.declare_defect(StorageFault { kind: error.kind(), message })
+            }
+        }
+    }
+
+    /// All access to the engine goes through here. Returns `None` if it has a defect that will be cured.
+    fn call<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&mut dyn Engine) -> io::Result<T> + Send + 'static,
+    ) -> Result<Option<T>, Stopped> {
+        if !self.is_sound()? {
+            return Ok(None);
+        }
+        let Condition::Sound(mut engine) = mem::replace(&mut self.engine, Condition::Gone) else {
+            unreachable!("it is sound")
+        };
+        let done = self.run_watched(move || {
+            let value = catch_panic(|| work(engine.as_mut()))?;
+            Ok((engine, value))
+        });
+        match done {
+            Ok((engine, value)) => {
+                self.engine = Condition::Sound(engine);
+                Ok(Some(value))
+            }
+            Err(error) if is_defect(&error) => {
+                self.declare_defect(StorageFault::new(&error)).map(|()| None)
+            }
+            Err(error) => Err(self.fail(StorageFault::new(&error))),
+        }
+    }
+
+    fn run_watched<T: Send + 'static>(
+        &mut self,
+        job: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        match &mut self.watchdog {
+            Some(watchdog) => watchdog.run(job),
+            None => catch_panic(job),
+        }
+    }
+
+    /// False if the engine has a defect that will be cured.
+    fn is_sound(&mut self) -> Result<bool, Stopped> {
+        match &self.engine {
+            Condition::Sound(_) => Ok(true),
+            Condition::Defective(_) if !self.shared.defect.is_closed() => Ok(false),
+            Condition::Defective(defect) => Err(self.fail(defect.clone())),
+            Condition::Gone => Err(Stopped),
+        }
+    }
+
+    /// Closes the engine, and asks for a new state. If none can come, the defect is a fault.
+    fn declare_defect(&mut self, defect: StorageFault) -> Result<(), Stopped> {
+        if self.shared.defect.is_closed() {
+            return Err(self.fail(defect));
+        }
+        let error = without_advice(&defect.message);
+        tracing::error!(error, "the storage engine has failed; writing a new state from memory");
+        self.engine = Condition::Defective(defect.clone());
+        // The timed flushes notice if the cure is given up.
+        (self.suspicion, self.unflushed_bytes) = (None, self.unflushed_bytes.max(1));
         self.shared.is_rewriting.store(true, Ordering::Relaxed);
-        self.shared.defect.send_replace(Some(fault));
-        Ok(None)
+        self.shared.defect.send_replace(Some(defect));
+        Ok(())
     }
 
     fn fail(&mut self, fault: StorageFault) -> Stopped {
@@ -260,8 +355,8 @@ impl Worker {
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "only used by an observer; simulations have none")]
-fn now() -> Instant {
+#[allow(clippy::disallowed_methods, reason = "for observers and checks; simulations have neither")]
+pub(super) fn now() -> Instant {
     Instant::now()
 }
 
