@@ -153,6 +153,8 @@ pub struct Contents {
     cached_bytes: usize,
     cache_limit_bytes: usize,
     next_ticket: Ticket,
+    /// The segments before this one are retired, see [`super::check`].
+    pub retired_before: u64,
 }
 
 /// The result of a read: records to fetch from files, and the cached entries that follow them.
@@ -174,6 +176,7 @@ impl Contents {
             cached_bytes: 0,
             cache_limit_bytes,
             next_ticket: 0,
+            retired_before: 0,
         }
     }
 
@@ -310,14 +313,15 @@ impl Contents {
         self.terms.term_at(index).filter(|_| is_present)
     }
 
-    /// The last entry that is older than the newest segment and the `kept` segments before it.
+    /// The last entry that is older than the newest segment and the `kept` segments before it, or is in a retired one.
     pub fn surplus(&self, kept: u64) -> Option<u64> {
         let newest = self.slots.iter().rev().find_map(|slot| match slot {
             Slot::At(location) => Some(location.segment),
             Slot::Queued(_) => None,
         })?;
+        let first_kept = newest.saturating_sub(kept).max(self.retired_before);
         let is_surplus =
-            |slot: &Slot| matches!(slot, Slot::At(location) if location.segment + kept < newest);
+            |slot: &Slot| matches!(slot, Slot::At(location) if location.segment < first_kept);
         let surplus = self.slots.partition_point(is_surplus) as u64;
         (surplus > 0).then(|| self.first + surplus - 1)
     }

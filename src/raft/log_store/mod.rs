@@ -17,6 +17,7 @@
 //!
 //! Only one `LogStore` may use the directory at a time. The caller holds a lock on it.
 
+mod check;
 mod contents;
 mod queue;
 mod read;
@@ -47,7 +48,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 use self::contents::cost_bytes;
-use self::queue::{Operation, SegmentFile, Shared};
+use self::queue::{Operation, Shared};
 use self::recover::Recovered;
 use self::writer::Writer;
 use super::types::{LogEntry, LogId, Raft, Vote};
@@ -56,6 +57,7 @@ use holdfast_base::metrics::Counter;
 use holdfast_base::sync::locked;
 use holdfast_base::vfs::{DiskActivity, Vfs};
 
+pub use self::check::LogCheck;
 pub use self::queue::LogFault;
 pub use self::writer::SyncObserver;
 
@@ -118,6 +120,8 @@ pub struct LogStore {
 }
 
 struct Inner {
+    vfs: Arc<dyn Vfs>,
+    dir: PathBuf,
     shared: Arc<Shared>,
     handle: WriterHandle,
     work: Arc<DiskActivity>,
@@ -153,15 +157,10 @@ impl LogStore {
         }
         let Recovered { contents, tail } = recover::recover(vfs.as_ref(), &dir, cache_bytes)?;
         let meta = contents.meta().clone();
-        let mut writer = Writer::new(vfs.clone(), dir, options, tail, meta)?;
+        let mut writer = Writer::new(vfs.clone(), dir.clone(), options, tail, meta)?;
         // After a kill -9 the records just read may only be in the page cache.
         writer.seal()?;
-        let files = writer.segments().map(|segment| {
-            let (file, bytes) = (segment.file.clone(), segment.file.len()?);
-            Ok((segment.id.sequence, SegmentFile { file, bytes }))
-        });
-        let files = files.collect::<io::Result<_>>()?;
-        let shared = Arc::new(Shared::new(contents, files, queue_bytes));
+        let shared = Arc::new(Shared::new(contents, writer.files()?, queue_bytes));
         writer.remove_purged(&shared)?;
         let work = writer.work().clone();
         let handle = match writer_mode {
@@ -169,7 +168,7 @@ impl LogStore {
             WriterMode::Task => {
                 let (writer, wake) = (inline(writer), Arc::new(Notify::new()));
                 tokio::spawn(run_simulated_writer(
-                    vfs,
+                    vfs.clone(),
                     writer.clone(),
                     shared.clone(),
                     wake.clone(),
@@ -181,7 +180,7 @@ impl LogStore {
                 WriterHandle::Thread(Mutex::new(Some(spawn_writer(writer, shared.clone())?)))
             }
         };
-        let inner = Inner { shared, handle, work, voted_at: Mutex::default() };
+        let inner = Inner { vfs, dir, shared, handle, work, voted_at: Mutex::default() };
         Ok(LogStore { inner: Arc::new(inner), streams_stubs: false })
     }
 
@@ -214,7 +213,7 @@ impl LogStore {
         self.inner.close()
     }
 
-    /// The last entry that is older than the newest segment and the `kept` segments before it.
+    /// The last entry that is older than the newest segment and the `kept` segments before it, or is in a retired one.
     ///
     /// # Errors
     ///

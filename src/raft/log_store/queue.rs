@@ -12,6 +12,7 @@ use openraft::storage::IOFlushed;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot, watch};
 
 use super::contents::{Contents, Location, Ticket};
+use super::segment::SegmentId;
 use crate::types::{LogEntry, LogId, Raft, Vote};
 use holdfast_base::vfs::VfsFile;
 
@@ -51,6 +52,8 @@ pub enum Operation {
     Committed(Option<LogId>),
     Truncate(Option<LogId>),
     Purge(LogId),
+    /// Begins a new segment, and retires all others.
+    Retire(oneshot::Sender<io::Result<()>>),
 }
 
 impl Operation {
@@ -58,7 +61,7 @@ impl Operation {
     pub fn complete(self, result: io::Result<()>) {
         match self {
             Operation::Append { flushed, .. } => flushed.io_completed(result),
-            Operation::Vote(_, waiter) => {
+            Operation::Vote(_, waiter) | Operation::Retire(waiter) => {
                 // Fails if the caller no longer waits.
                 let _ = waiter.send(result);
             }
@@ -84,15 +87,20 @@ impl Operation {
 
 /// The file of a segment.
 pub struct SegmentFile {
+    pub id: SegmentId,
     pub file: Arc<dyn VfsFile>,
     /// Its length, including preallocated space.
     pub bytes: u64,
+    /// Its records up to this offset are durable. Later ones may be too.
+    pub durable_bytes: u64,
 }
 
 pub struct State {
     pub contents: Contents,
     /// The files that locations refer to. A file that was removed can still be read through its handle.
     pub files: BTreeMap<u64, SegmentFile>,
+    /// The files of the segments before this one are removed, or about to be.
+    pub needed_from: u64,
     operations: Vec<Operation>,
     closed: bool,
     fault: Option<LogFault>,
@@ -139,7 +147,14 @@ impl Shared {
         files: BTreeMap<u64, SegmentFile>,
         capacity_bytes: u32,
     ) -> Shared {
-        let state = State { contents, files, operations: Vec::new(), closed: false, fault: None };
+        let state = State {
+            contents,
+            files,
+            needed_from: 0,
+            operations: Vec::new(),
+            closed: false,
+            fault: None,
+        };
         Shared {
             state: Mutex::new(state),
             wake: Condvar::new(),
@@ -233,13 +248,18 @@ impl Shared {
         state.operations[..count].iter().map(Operation::permits).sum()
     }
 
-    /// For the writer: records the locations of written entries, and releases their queue capacity.
+    /// For the writer: records the locations of written entries, and releases their queue capacity. The newest segment is
+    /// durable up to `durable_bytes`.
     pub fn written(
         &self,
         placed: impl IntoIterator<Item = (u64, Ticket, Location)>,
         permits: usize,
+        durable_bytes: u64,
     ) {
         let mut state = self.lock();
+        if let Some(mut newest) = state.files.last_entry() {
+            newest.get_mut().durable_bytes = durable_bytes;
+        }
         for (index, ticket, location) in placed {
             state.contents.set_location(index, ticket, location);
         }
@@ -248,8 +268,16 @@ impl Shared {
         self.capacity.add_permits(permits);
     }
 
-    pub fn add_file(&self, sequence: u64, file: SegmentFile) {
-        self.lock().files.insert(sequence, file);
+    pub fn add_file(&self, file: SegmentFile) {
+        self.lock().files.insert(file.id.sequence, file);
+    }
+
+    pub fn retire_before(&self, sequence: u64) {
+        self.lock().contents.retired_before = sequence;
+    }
+
+    pub fn begin_removal(&self, sequence: u64) {
+        self.lock().needed_from = sequence + 1;
     }
 
     pub fn remove_file(&self, sequence: u64) {

@@ -84,6 +84,18 @@ pub fn recover(vfs: &dyn Vfs, dir: &Path, cache_limit_bytes: usize) -> io::Resul
     Ok(Recovered { contents, tail })
 }
 
+/// Replays `bytes`, the content of a segment that has no torn end, and changes no file. Returns the end of its records.
+/// `previous_end` is that of the segment before it, which `contents` must continue.
+pub fn replay_complete(
+    contents: &mut Contents,
+    segment: &mut Segment,
+    bytes: &[u8],
+    previous_end: Option<u64>,
+) -> io::Result<u64> {
+    let mut replay = Replay { contents, segment, bytes, previous_end, cache_limit_bytes: 0 };
+    Ok(replay.run(false)?.end as u64)
+}
+
 /// The offset up to which a segment is known to be durable, and the end of its records.
 struct ReplayOffsets {
     synced: usize,
@@ -246,7 +258,7 @@ impl Replay<'_> {
     }
 }
 
-fn damage(path: &Path, offset: usize, what: &str) -> io::Error {
+pub fn damage(path: &Path, offset: usize, what: &str) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         format!("{}: damaged at offset {offset}: {what}; {REPLACE_MEMBER}", path.display()),

@@ -9,7 +9,7 @@
 //! records too: a file is never shortened while the member runs. It is removed only when a durable purge
 //! covers all of its entries.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -53,6 +53,8 @@ pub struct Writer {
     work: Arc<DiskActivity>,
     /// The time of each sync passes before its batch runs, so this writer must not measure it.
     is_simulated: bool,
+    /// The segments before this one are retired, see [`super::check`].
+    retired_before: u64,
 }
 
 /// The end of the log.
@@ -81,9 +83,20 @@ impl Writer {
     ) -> io::Result<Writer> {
         let new = tail.is_none();
         let tail = tail.unwrap_or_default();
-        let (buffer, placed, sealed, work, is_simulated) = Default::default();
-        let mut writer =
-            Writer { vfs, dir, options, tail, meta, buffer, placed, sealed, work, is_simulated };
+        let (buffer, placed, sealed, work, is_simulated, retired_before) = Default::default();
+        let mut writer = Writer {
+            vfs,
+            dir,
+            options,
+            tail,
+            meta,
+            buffer,
+            placed,
+            sealed,
+            work,
+            is_simulated,
+            retired_before,
+        };
         if new {
             writer.add_segment(0)?;
         }
@@ -116,8 +129,17 @@ impl Writer {
         estimate.clamp(self.options.batch_bytes / 8, self.options.batch_bytes)
     }
 
-    pub fn segments(&self) -> impl Iterator<Item = &Segment> {
-        self.tail.segments.iter()
+    /// The files of all segments, by their sequence numbers.
+    pub fn files(&self) -> io::Result<BTreeMap<u64, SegmentFile>> {
+        let newest = self.next_position().segment;
+        let files = self.tail.segments.iter().map(|Segment { id, file, .. }| {
+            // The checkpoint of the next segment has the end of any other.
+            let durable_bytes = if id.sequence == newest { self.tail.synced } else { 0 };
+            let file =
+                SegmentFile { id: *id, file: file.clone(), bytes: file.len()?, durable_bytes };
+            Ok((id.sequence, file))
+        });
+        files.collect()
     }
 
     /// Runs `operations`, makes them durable, and completes them in order. An error stops the log, and this
@@ -151,8 +173,9 @@ impl Writer {
         if result.is_err() {
             return;
         }
-        shared.written(self.placed.drain(..), permits);
-        let mut finished = if purged { self.remove_purged(shared) } else { Ok(()) };
+        shared.written(self.placed.drain(..), permits, self.tail.synced);
+        let removes = purged || self.has_retired_segments();
+        let mut finished = if removes { self.remove_purged(shared) } else { Ok(()) };
         if finished.is_ok() && shared.is_idle() {
             finished = self.write_idle_seal();
         }
@@ -224,10 +247,17 @@ impl Writer {
                     }
                     self.append(&EncodedRecord::truncate(after)?, shared)?;
                     self.meta.truncate_after(*after);
+                    self.release_truncated();
                 }
                 Operation::Purge(upto) => {
                     self.append(&EncodedRecord::purge(upto)?, shared)?;
                     self.meta.purge(*upto);
+                }
+                Operation::Retire(_) => {
+                    self.roll_over(0, Some(shared))?;
+                    self.retired_before = self.next_position().segment;
+                    self.release_truncated();
+                    shared.retire_before(self.retired_before);
                 }
             }
         }
@@ -272,17 +302,36 @@ impl Writer {
             ));
         }
         if self.tail.end + length as u64 > self.tail.capacity {
-            // Only the last segment may have records that are not durable.
-            self.sync()?;
-            self.add_segment(length)?;
-            if let Some(shared) = shared {
-                let bytes = self.tail.capacity;
-                let segment = self.last_segment();
-                let file = SegmentFile { file: segment.file.clone(), bytes };
-                shared.add_file(segment.id.sequence, file);
-            }
+            self.roll_over(length, shared)?;
         }
         Ok(self.next_position())
+    }
+
+    /// Continues in a new segment with room for a record of `length` bytes.
+    fn roll_over(&mut self, length: usize, shared: Option<&Shared>) -> io::Result<()> {
+        // Only the last segment may have records that are not durable.
+        self.sync()?;
+        self.add_segment(length)?;
+        if let Some(shared) = shared {
+            let (bytes, durable_bytes) = (self.tail.capacity, self.tail.synced);
+            let Segment { id, file, .. } = self.last_segment();
+            shared.add_file(SegmentFile { id: *id, file: file.clone(), bytes, durable_bytes });
+        }
+        Ok(())
+    }
+
+    fn has_retired_segments(&self) -> bool {
+        self.tail.segments[0].id.sequence < self.retired_before
+    }
+
+    /// Lets retired segments go without a purge of their truncated entries, which an idle log would never reach.
+    fn release_truncated(&mut self) {
+        let last = self.meta.last.map(|last| last.index);
+        for segment in
+            self.tail.segments.iter_mut().filter(|it| it.id.sequence < self.retired_before)
+        {
+            segment.max_index = segment.max_index.min(last);
+        }
     }
 
     fn put(&mut self, position: RecordPosition, record: &EncodedRecord<'_>) {
@@ -377,14 +426,18 @@ impl Writer {
 
     /// Removes the oldest segments that a durable purge covers.
     pub fn remove_purged(&mut self, shared: &Shared) -> io::Result<()> {
-        let Some(purged) = self.meta.purged else { return Ok(()) };
-        while self.tail.segments.len() > 1 {
+        let purged = self.meta.purged.map(|purged| purged.index);
+        while self.tail.segments.len() > 1 && (purged.is_some() || self.has_retired_segments()) {
             let oldest = &self.tail.segments[0];
-            if oldest.max_index.is_some_and(|index| index > purged.index) {
+            if oldest.max_index > purged {
                 break;
             }
-            let removed = self.vfs.remove_file(&oldest.path);
-            removed.map_err(|e| with_context(&oldest.path, "remove", e))?;
+            // First, so that a check does not miss the file.
+            shared.begin_removal(oldest.id.sequence);
+            match self.vfs.remove_file(&oldest.path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed.map_err(|e| with_context(&oldest.path, "remove", e))?,
+            }
             // Remove them one by one, oldest first. A power cut must not restore an older segment without its
             // successor.
             self.vfs.sync_dir(&self.dir).map_err(|e| with_context(&self.dir, "sync", e))?;

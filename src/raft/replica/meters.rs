@@ -52,7 +52,7 @@ pub struct Meters {
 
     /// How often the disk made no progress for longer than an election takes.
     pub disk_stalls: Counter,
-    /// How often the storage engine reported damage or panicked.
+    /// How often a rewrite of the state has begun, after damage or a defect of the storage engine.
     pub engine_defects: Counter,
     /// Bytes of log records, without the padding of the files.
     pub log_bytes: Arc<Counter>,

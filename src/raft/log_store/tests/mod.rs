@@ -1,5 +1,6 @@
 //! Tests of the log as a whole, on simulated and real files.
 
+mod check;
 mod crash;
 mod damage;
 mod running;
