@@ -51,6 +51,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "server",
             "status",
             "health",
+            "verify",
             "version",
             "member",
             "move-leader",

@@ -36,6 +36,7 @@ mod snapshot;
 mod snapshot_target;
 mod status;
 mod table;
+mod verify;
 mod version;
 
 use std::io;
@@ -73,6 +74,8 @@ pub enum Command {
     Status(status::Options),
     /// Check whether a lock can be taken through each member
     Health(health::Options),
+    /// Check and repair the files of running members, as before a restart
+    Verify(verify::Options),
     /// Print the release of this binary or of each member, and whether an upgrade can continue
     Version(version::Options),
     /// Measure the performance of any etcd v3 endpoints under load
@@ -100,6 +103,7 @@ pub fn run(command: Command) -> ExitCode {
         Command::Check(options) => run_single_threaded(check::run(options)),
         Command::Bench(options) => bench::run(&options),
         Command::Health(options) => run_single_threaded(health::run(options)),
+        Command::Verify(options) => run_single_threaded(verify::run(options)),
         Command::Status(options) => run_single_threaded(status::run(options)),
         Command::Lock(options) => lock::lock(options),
         Command::Elect(options) => lock::elect(options),

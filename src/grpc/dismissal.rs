@@ -25,7 +25,7 @@ use holdfast_messages::pb::holdfastpb::Reason;
 use holdfast_node::Node;
 
 /// The diagnoses, and the calls that read or save this member's own state. The read barrier refuses linearizable ones.
-const ALWAYS_SERVED: [&str; 12] = [
+const ALWAYS_SERVED: [&str; 13] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/RangeStream",
     "/etcdserverpb.Cluster/MemberList",
@@ -35,6 +35,7 @@ const ALWAYS_SERVED: [&str; 12] = [
     "/etcdserverpb.Maintenance/HashKV",
     "/holdfast.v1.Monitor/Health",
     "/holdfast.v1.Monitor/Overview",
+    "/holdfast.v1.Monitor/Verify",
     "/holdfast.v1.Upgrade/Support",
     "/grpc.health.v1.Health/Check",
     "/grpc.health.v1.Health/Watch",

@@ -47,11 +47,12 @@ use http_body_util::BodyExt;
 static REQUIRES_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
 /// The methods that a learner answers, as in etcd. For Range, `kv.rs` rejects linearizable ones.
-const OPEN_TO_LEARNERS: [&str; 4] = [
+const OPEN_TO_LEARNERS: [&str; 5] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
     "/holdfast.v1.Monitor/Overview",
+    "/holdfast.v1.Monitor/Verify",
 ];
 
 /// The future of a call, which has the same type in all generated servers.

@@ -21,6 +21,7 @@
 //! | [`Upgrade`] | [`upgrade`] | raises the cluster version | `Proposer`, `Reader` |
 //! | [`Divergence`] | [`divergence`] | whether all members computed the same state | `Proposer`, `Leadership` |
 //! | [`DiskGuard`] | [`disk`] | a disk that is full or stalled | `Leadership` |
+//! | [`StorageCheck`] | [`storage_check`] | whether the files would allow a start, and their repair | |
 //! | [`DriftCheck`] | [`drift`] | whether the settings still fit the cluster | |
 //! | [`SessionIntake`] | [`session_intake`] | how many sessions fit | |
 //!
@@ -62,6 +63,7 @@ pub mod report;
 mod session_changes;
 mod session_intake;
 mod status;
+mod storage_check;
 mod upgrade;
 mod waiters;
 
@@ -98,6 +100,7 @@ pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
 pub use reads::usage::{Holdings, LeaseUse};
 pub use session_changes::ChangedRequests;
 pub use session_intake::{DEFAULT_SESSION_TTL_SECONDS, MAX_STREAMS};
+pub use storage_check::{Part as StoragePart, StorageProblem, Verdict as StorageVerdict};
 pub use upgrade::Support;
 pub use waiters::{BecameFirst, Waiter, Waiters};
 
@@ -121,6 +124,7 @@ use propose::Proposer;
 use reads::lock_list::LockLister;
 use session_changes::SessionChanges;
 use session_intake::SessionIntake;
+use storage_check::StorageCheck;
 use upgrade::Upgrade;
 
 use holdfast_base::clock::Clock;
@@ -177,6 +181,7 @@ thread_safe!(
         pub upgrade: Arc<Upgrade>,
         pub divergence: Arc<Divergence>,
         pub disk_guard: Arc<DiskGuard>,
+        pub storage: Arc<StorageCheck>,
         pub drift: DriftCheck,
         pub intake: SessionIntake,
         pub certificates: Mutex<Certificates>,

@@ -86,6 +86,8 @@ fn own_report(node: &Node) -> pb::MemberReport {
         sessions: Some(node.replica.meters().sessions.get()),
         session_capacity: Some(node.intake.session_capacity()),
         restore_pause_seconds: node.restore_pause_seconds(),
+        storage_check_age_seconds: Some(node.storage.age().as_secs()),
+        storage_problem: node.storage.problem().map(|it| it.to_string()).unwrap_or_default(),
         default_session_ttl_seconds: Some(node.intake.default_session_ttl_seconds()),
     }
 }

@@ -26,7 +26,7 @@ use holdfast_messages::pb::etcdserverpb::MemberListResponse;
 use holdfast_messages::pb::holdfastpb::OverviewResponse;
 use holdfast_server::api::holdfast::monitor::{add_members_behind, label};
 
-const OVERVIEW: &str = "/holdfast.v1.Monitor/Overview";
+pub(super) const OVERVIEW: &str = "/holdfast.v1.Monitor/Overview";
 /// Longer than a member waits for the others.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two attempts of `--wait`.
@@ -188,7 +188,7 @@ fn missing_votes(
 }
 
 /// Whether the endpoint may be etcd, whose learners refuse unknown methods like most others.
-fn lacks_method(status: &tonic::Status) -> bool {
+pub(super) fn lacks_method(status: &tonic::Status) -> bool {
     status.code() == Code::Unimplemented || is_learner_error(status)
 }
 

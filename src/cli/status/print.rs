@@ -100,6 +100,10 @@ fn summary(
         lines.push(("last backup", last_backup(overview).map_or("none known".to_owned(), ago)));
         lines.push(("locks", format!("{held} held, {waiters} waiting")));
     }
+    // The oldest check is the one that matters.
+    if let Some(age) = reports(overview).filter_map(|it| it.storage_check_age_seconds).max() {
+        lines.push(("verified", format!("{} ago", time_span(age))));
+    }
     lines
 }
 
@@ -117,6 +121,7 @@ pub(super) fn json(overview: &OverviewResponse, now_unix_seconds: u64) -> Value 
             "lag": member.lag_entries,
             "release": Some(&member.release).filter(|release| !release.is_empty()),
             "certificates": Vec::from_iter(certificates),
+            "storageCheckAgeSeconds": member.report.as_ref().and_then(|it| it.storage_check_age_seconds),
             "sessions": member.report.as_ref().and_then(|it| it.sessions),
             "sessionCapacity": member.report.as_ref().and_then(|it| it.session_capacity),
         })

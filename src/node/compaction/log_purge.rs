@@ -6,7 +6,7 @@
 //! A leader keeps more for members that are behind and in contact, because reading the log is cheaper than
 //! receiving the whole state. But if a member is slower than the clients' writes, the log would grow without
 //! limit. So at [`Sizes::max_retained_log_bytes`] the log is purged even if a member needs it, and that member
-//! receives the state ([`LogRetention`]).
+//! receives the state ([`LogRetention`]). So is a log that a check has found damaged.
 //!
 //! openraft's own purging is disabled (`raft_config` in `bootstrap.rs`). It would purge entries that a slightly
 //! lagging follower still needs, and would not purge at all while a follower reads old entries.
@@ -80,7 +80,9 @@ impl Compactor {
                 return;
             }
             let is_too_long = bytes > sizes.max_retained_log_bytes;
-            let last = match is_too_long {
+            // A member that read a damaged entry from this log would stop it.
+            let is_damaged = store.has_retired_segments().unwrap_or(false);
+            let last = match is_too_long || is_damaged {
                 true => log.locally_purgeable(&sizes),
                 false => log.purgeable(&sizes),
             };

@@ -79,7 +79,7 @@ impl Candidate {
     }
 }
 
-/// The best of `candidates`, and the first among equals. A release without ranks counts as having room.
+/// The best of `candidates`, and the first among equals. An unknown rank counts as having room.
 pub(super) fn best(candidates: &[Candidate]) -> Option<u64> {
     let order = |it: &&Candidate| (it.rank.unwrap_or(Rank::Best), Reverse(it.reluctance));
     candidates.iter().rev().max_by_key(order).map(|it| it.id)

@@ -13,7 +13,6 @@ use tokio::sync::{Notify, watch};
 use tokio_util::task::TaskTracker;
 
 use super::data_dir::{DataDir, DataDirError};
-use super::engine_defects::cure_engine_defects;
 use super::stores::Stores;
 use super::tasks::Tasks;
 use super::wiring::PartInputs;
@@ -29,6 +28,7 @@ use crate::memory::Memory;
 use crate::metrics::last_backup::LastBackup;
 use crate::metrics::locks::LockLedger;
 use crate::observer::{Recipients, observer};
+use crate::storage_check::IdentityFiles;
 use crate::upgrade::older_members;
 use holdfast_base::types::MemberId;
 use holdfast_raft::applier::{Applier, ApplyTiming, MemoryLimit};
@@ -114,7 +114,7 @@ pub async fn start(
     let owner = owner.unwrap_or_else(|| identity.clone());
     let mut data_dir = DataDir::open(platform.vfs.clone(), &settings.data_dir, &owner)?;
     let meters = Arc::new(Meters::default());
-    let stores = Stores::open(settings, &data_dir, &platform, &meters).await?;
+    let mut stores = Stores::open(settings, &data_dir, &platform, &meters).await?;
     let has_raft_state = stores.log.has_raft_state().map_err(StartError::Log)?;
     if let Some(bootstrap_error) = settings.bootstrap_error.as_ref().filter(|_| !has_raft_state) {
         return Err(StartError::InvalidInitialCluster(bootstrap_error.clone()));
@@ -133,6 +133,7 @@ pub async fn start(
     };
     data_dir.reconcile_identity(&identity, has_raft_state)?;
     data_dir.mark_log_created()?;
+    stores.fixed_files = data_dir.fixed_files().map_err(StartError::Disk)?;
     let disk =
         DiskMonitor::watch(platform.vfs.clone(), vec![data_dir.path().to_owned(), data_dir.log()]);
     let disk = disk.map_err(StartError::Disk)?;
@@ -179,7 +180,7 @@ async fn assemble(
     meters: Arc<Meters>,
     restart: watch::Sender<bool>,
 ) -> Result<(Arc<Node>, Arc<PeerService>, Tasks, watch::Receiver<Participation>), StartError> {
-    let Stores { home, machine, state, writer, log } = stores;
+    let Stores { home, machine, state, writer, log, fixed_files } = stores;
     // Before raft replays its log.
     let defects = writer.defects();
     let me = identity.member_id;
@@ -212,11 +213,8 @@ async fn assemble(
     let last_backup = Arc::new(LastBackup::load(platform.vfs.clone(), &settings.data_dir));
     let machine = Arc::new(Mutex::new(machine));
     let observer = observer(me, recipients.clone());
-    let timing = ApplyTiming {
-        clock: platform.clock.clone(),
-        slow_after: settings.slow_apply,
-        meters: meters.clone(),
-    };
+    let timing =
+        ApplyTiming { clock: platform.clock.clone(), slow_after: settings.slow_apply, meters };
     let mut applier =
         Applier::new(machine.clone(), state, writer.clone(), home.clone(), observer, timing);
     let (for_snapshots, for_entries) = (memory.clone(), memory.clone());
@@ -288,10 +286,17 @@ async fn assemble(
         failover: failover.clone(),
         founding,
         last_backup,
+        log: task_log.clone(),
+        identity_files: IdentityFiles {
+            vfs: platform.vfs.clone(),
+            fixed: fixed_files,
+            home: home.clone(),
+        },
     };
     let node = Arc::new(Node::wire(settings, replica, recipients, inputs));
     let mut tasks = Tasks::default();
-    tasks.spawn(cure_engine_defects(defects, raft.clone(), meters));
+    let state_dir = DataDir::state_in(&settings.data_dir);
+    tasks.spawn(node.storage.clone().cure_engine_defects(defects, state_dir));
     let (decided, participation) = watch::channel(Participation::Pending);
     let data_dir = settings.data_dir.clone();
     tasks.spawn(node.members.clone().stop_if_false_founder(
@@ -353,6 +358,7 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.router.clone().run_forwarding());
     tasks.spawn(node.leadership.clone().run_fast_failover());
     tasks.spawn(node.disk_guard.clone().run_disk_check());
+    tasks.spawn(node.storage.clone().run_storage_checks());
     tasks.spawn(node.leadership.clone().send_heartbeats(settings.heartbeat_interval));
     tasks.spawn(node.reader.clone().run_read_index());
     tasks.spawn(node.leases.clone().run_lease_renewal());

@@ -180,16 +180,25 @@ impl DataDir {
         }
     }
 
+    /// The files that a start needs and a running member never changes, with their contents.
+    pub(super) fn fixed_files(&self) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
+        let paths = self.identity_paths().into_iter();
+        let read =
+            |path: PathBuf| Ok(log_dir::read_id(self.vfs.as_ref(), &path)?.map(|it| (path, it)));
+        paths.map(read).filter_map(Result::transpose).collect()
+    }
+
+    fn identity_paths(&self) -> Vec<PathBuf> {
+        let own = [MEMBER_FILE, log_dir::ID_IN_DATA_DIR].map(|name| self.path.join(name));
+        own.into_iter().chain([self.log().join(log_dir::ID_IN_LOG_DIR)]).collect()
+    }
+
     /// Makes the files of a directory durable that an operator has just copied, before the member acknowledges anything on
     /// top of them. The engine does the same for its own files.
     pub(super) fn sync_files(&self) -> io::Result<()> {
         let (vfs, log) = (self.vfs.as_ref(), self.log());
-        let mut files = vec![
-            self.path.join(MEMBER_FILE),
-            self.path.join(log_dir::ID_IN_DATA_DIR),
-            self.state().join(CURRENT),
-            log.join(log_dir::ID_IN_LOG_DIR),
-        ];
+        let mut files = self.identity_paths();
+        files.push(self.state().join(CURRENT));
         files.extend(log_dir::segments(vfs, &log)?.iter().map(|name| log.join(name)));
         for file in files {
             if vfs.exists(&file)? {

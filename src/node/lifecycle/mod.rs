@@ -15,7 +15,6 @@
 
 pub mod bootstrap;
 pub(super) mod data_dir;
-mod engine_defects;
 mod faults;
 pub mod log_dir;
 mod new_data_dir;

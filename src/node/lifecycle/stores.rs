@@ -1,5 +1,6 @@
 //! Opens a member's log and state.
 
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,6 +60,8 @@ pub(super) struct Stores {
     pub state: RaftState,
     pub writer: Arc<StateWriter>,
     pub log: LogStore,
+    /// See [`DataDir::fixed_files`]. They are read once the identity is final.
+    pub fixed_files: Vec<(PathBuf, Vec<u8>)>,
 }
 
 impl Stores {
@@ -138,7 +141,7 @@ impl Stores {
             let writer = StateWriter::start(engine, applied_index, options);
             writer.map_err(StartError::Engine)?
         };
-        Ok(Stores { home, machine, state, writer: Arc::new(writer), log })
+        Ok(Stores { home, machine, state, writer: Arc::new(writer), log, fixed_files: Vec::new() })
     }
 
     /// The number of voters and learners according to the newest membership, committed or not.

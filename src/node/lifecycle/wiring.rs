@@ -18,6 +18,7 @@ use crate::metrics::last_backup::LastBackup;
 use crate::observer::Recipients;
 use crate::propose::Proposer;
 use crate::session_intake::SessionIntake;
+use crate::storage_check::{IdentityFiles, StorageCheck};
 use crate::upgrade::Upgrade;
 use crate::{Node, Settings};
 use holdfast_forwarding::proposals::Router;
@@ -26,6 +27,7 @@ use holdfast_forwarding::read_index::Reader;
 use holdfast_raft::confirmations::Confirmations;
 use holdfast_raft::consistency::ConsistencyCheck;
 use holdfast_raft::failover::FastFailover;
+use holdfast_raft::log_store::LogStore;
 use holdfast_raft::replica::Replica;
 
 /// What the parts share with Raft, or what was read at the start.
@@ -36,6 +38,8 @@ pub(super) struct PartInputs {
     pub failover: Arc<FastFailover>,
     pub founding: Arc<Founding>,
     pub last_backup: Arc<LastBackup>,
+    pub log: LogStore,
+    pub identity_files: IdentityFiles,
 }
 
 impl Node {
@@ -46,8 +50,16 @@ impl Node {
         recipients: Recipients,
         inputs: PartInputs,
     ) -> Node {
-        let PartInputs { first_call, confirmations, consistency, failover, founding, last_backup } =
-            inputs;
+        let PartInputs {
+            first_call,
+            confirmations,
+            consistency,
+            failover,
+            founding,
+            last_backup,
+            log,
+            identity_files,
+        } = inputs;
         let Recipients { calls, auth, memory, lessor, .. } = recipients;
         let replica = Arc::new(replica);
         let contacts = Arc::new(Contacts::default());
@@ -136,6 +148,7 @@ impl Node {
         Node {
             drift: DriftCheck::new(replica.clone(), contacts, auth),
             intake: SessionIntake::new(replica.clone(), memory_guard.client_budget().clone()),
+            storage: Arc::new(StorageCheck::new(replica.clone(), log, identity_files)),
             certificates: Default::default(),
             last_backup,
             hub: recipients.hub,

@@ -4,7 +4,7 @@
 //! start      serve probes and metrics, open the data, serve peers
 //! get ready  apply the log, compare the state with other members, serve clients
 //! run        until a signal, the member's removal, or a fault, which skips the last step
-//! shut down  transfer leadership, move sessions, dismiss clients, finish background work, stop serving peers, flush
+//! shut down  transfer leadership, move sessions, dismiss clients, finish background work, repair, stop serving peers, flush
 //! ```
 
 use std::path::PathBuf;
@@ -161,6 +161,7 @@ impl<S: Stream + 'static> Server<S> {
                 "some queue keys could not be deleted in time; they are deleted when their leases expire"
             );
         }
+        self.member.repair_before_stop().await;
         self.stop().await;
         tracing::info!("stopped");
     }

@@ -24,6 +24,7 @@ mod saves;
 mod secrets;
 #[cfg(target_os = "linux")]
 mod services;
+mod storage;
 mod terminal;
 mod transfers;
 mod usage;

@@ -130,6 +130,7 @@ pub(super) struct Stalling {
     latency_ms: AtomicU64,
     /// Replaces the real free space.
     pub(super) free_bytes: Mutex<Option<u64>>,
+    pub(super) is_unreadable: std::sync::atomic::AtomicBool,
 }
 
 impl Stalling {
@@ -218,6 +219,10 @@ impl VfsFile for StallingFile {
     }
 
     fn read_exact_at(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+        if self.0.is_unreadable.load(Ordering::Relaxed) {
+            // EIO
+            return Err(io::Error::from_raw_os_error(5));
+        }
         self.1.read_exact_at(offset, bytes)
     }
 

@@ -46,6 +46,7 @@ mod shares;
 mod silent_links;
 mod slow_links;
 mod space;
+mod storage_checks;
 mod watches;
 
 use std::future::Future;

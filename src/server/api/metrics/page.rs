@@ -10,7 +10,7 @@ use holdfast_base::sync::locked;
 use holdfast_fairness::budget::Budget;
 use holdfast_lock::QueueServices;
 use holdfast_node::Certificates;
-use holdfast_node::{CertificateExpiry, ChangeFailure, Drift, Node};
+use holdfast_node::{CertificateExpiry, ChangeFailure, Drift, Node, StoragePart};
 use holdfast_raft::replica::disk_space::DiskSpace;
 
 use holdfast_etcd_api::send_times::SendTimes;
@@ -286,8 +286,19 @@ fn disk(page: &mut Page, node: &Node) {
     let help = "Disk stalls detected. During a stall, this member gives up leadership.";
     page.counter(name, help, meters.disk_stalls.get());
     let name = "holdfast_state_rewrites_total";
-    let help = "How often the storage engine failed, and the state was rewritten from memory.";
+    let help =
+        "Rewrites of the state from memory, after damage or a failure of the storage engine.";
     page.counter(name, help, meters.engine_defects.get());
+    let help = "Time since this member last found its files intact, in a check or at its start.";
+    page.gauge("holdfast_storage_check_age_seconds", help, node.storage.age().as_secs());
+    let help =
+        "Whether this member's files are damaged or unreadable, so that it may not start again.";
+    page.gauge("holdfast_storage_at_risk", help, u8::from(node.storage.problem().is_some()));
+    let help = "Repairs of damage that a check has found.";
+    let mut family = page.family("holdfast_storage_repairs_total", Kind::COUNTER, help);
+    for part in StoragePart::ALL {
+        family.sample(&[("part", part.name())], node.storage.repairs(part));
+    }
 }
 
 fn peers(page: &mut Page, node: &Node) {

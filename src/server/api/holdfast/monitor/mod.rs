@@ -23,8 +23,7 @@ use holdfast_base::types::MemberId;
 use holdfast_grpc::callers;
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::monitor_server::Monitor;
-use holdfast_node::Node;
-use holdfast_node::report;
+use holdfast_node::{Node, StorageVerdict, report};
 use holdfast_raft::replica::Failure;
 use holdfast_raft::replica::disk_space::DiskSpace;
 use holdfast_state_machine::{AlarmKind, Command};
@@ -101,6 +100,17 @@ impl Monitor for MonitorService {
     ) -> Result<Response<pb::HealthResponse>, Status> {
         let _turn = self.health_checks.acquire().await.expect("it is never closed");
         Ok(Response::new(pb::HealthResponse { problem: self.problem().await.unwrap_or_default() }))
+    }
+
+    async fn verify(
+        &self,
+        _: Request<pb::VerifyRequest>,
+    ) -> Result<Response<pb::VerifyResponse>, Status> {
+        let StorageVerdict { repaired, problem } = self.node.storage.verify().await?;
+        Ok(Response::new(pb::VerifyResponse {
+            problem: problem.map(|it| it.to_string()).unwrap_or_default(),
+            repaired: repaired.into_iter().map(|part| part.name().to_owned()).collect(),
+        }))
     }
 
     async fn overview(

@@ -22,6 +22,7 @@ pub fn of(overview: &OverviewResponse, now: u64) -> Vec<String> {
         (voters == 2).then_some("a cluster of two stops when either member fails: add a third"),
     ];
     let overloads = overview.members.iter().filter_map(overload);
+    let overdue = overview.members.iter().filter_map(overdue_storage_check);
     let outdated = overview.members.iter().filter_map(outdated_settings);
     let warnings = overview.warnings.iter().cloned().chain(drift(&overview.members));
     let ttls = differing_ttls(&overview.members);
@@ -32,6 +33,7 @@ pub fn of(overview: &OverviewResponse, now: u64) -> Vec<String> {
         .chain(ttls)
         .chain(overloads)
         .chain(outdated)
+        .chain(overdue)
         .chain(general)
         .collect()
 }
@@ -57,6 +59,17 @@ fn outdated_settings(member: &MemberOverview) -> Option<String> {
         format!(
             "{} could bootstrap a second cluster if it lost its data, because its initial-cluster is outdated: set its \
              initial-cluster-state to existing, or run `holdfast init --update`, and restart it",
+            label(member)
+        )
+    })
+}
+
+fn overdue_storage_check(member: &MemberOverview) -> Option<String> {
+    /// As in the alert.
+    const MAX_AGE_SECONDS: u64 = 25 * 3600;
+    (member.report.as_ref()?.storage_check_age_seconds? > MAX_AGE_SECONDS).then(|| {
+        format!(
+            "{} has not verified its files in the last day: run `holdfast verify`",
             label(member)
         )
     })
@@ -116,6 +129,15 @@ pub fn last_backup(overview: &OverviewResponse) -> Option<u64> {
 mod tests {
     use super::*;
     use holdfast_messages::pb::holdfastpb::MemberReport;
+
+    #[test]
+    fn only_a_storage_check_that_is_overdue_is_noted() {
+        let is_noted = |storage_check_age_seconds| {
+            let report = Some(MemberReport { storage_check_age_seconds, ..Default::default() });
+            overdue_storage_check(&MemberOverview { report, ..Default::default() }).is_some()
+        };
+        assert_eq!([None, Some(24 * 3600), Some(26 * 3600)].map(is_noted), [false, false, true]);
+    }
 
     #[test]
     fn differing_default_ttls_are_noted_and_a_silent_member_does_not_count() {

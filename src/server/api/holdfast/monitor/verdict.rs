@@ -53,6 +53,7 @@ fn problems_of(member: &MemberOverview, has_quorum: bool, now_unix_seconds: u64)
         (has_quorum && report.leader_id == 0).then(|| "it has no leader".to_owned()),
         report.commits_nothing.then(|| COMMITS_NOTHING.to_owned()),
         report.is_disk_low.then(|| disk_low.to_owned()),
+        Some(report.storage_problem.clone()).filter(|problem| !problem.is_empty()),
         report.has_refused_files.then(|| "its new TLS files have faults, which its log names: correct them before it restarts".to_owned()),
     ];
     let ending = report.certificates.iter().filter(|it| it.warn_unix_seconds <= now_unix_seconds);
