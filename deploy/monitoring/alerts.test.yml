@@ -121,6 +121,12 @@ tests:
       - {series: 'holdfast_disk_stalls_total{job="holdfast", instance="a"}', values: 0+1x70}
       - {series: 'holdfast_disk_stalled{job="holdfast", instance="b"}', values: 1x70}
       - {series: 'holdfast_state_rewrites_total{job="holdfast", instance="a"}', values: 0x30 1x40}
+      - {series: 'holdfast_storage_repairs_total{job="holdfast", instance="a", part="state"}', values: 0x30 1x40}
+      - {series: 'holdfast_storage_repairs_total{job="holdfast", instance="b", part="log"}', values: 0x30 1x40}
+      - {series: 'holdfast_storage_at_risk{job="holdfast", instance="a"}', values: 0x59 1x10}
+      - {series: 'holdfast_storage_at_risk{job="holdfast", instance="b"}', values: 1x70}
+      - {series: 'holdfast_storage_check_age_seconds{job="holdfast", instance="a"}', values: 45000x70}
+      - {series: 'holdfast_storage_check_age_seconds{job="holdfast", instance="b"}', values: 100000x70}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="holdfast", instance="a", le="0.128"}', values: 0+90x70}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="holdfast", instance="a", le="+Inf"}', values: 0+99x70}
       - {series: 'holdfast_tls_files_refused{job="holdfast", instance="b"}', values: 1x70}
@@ -146,6 +152,9 @@ tests:
           - {value: 1, labels: '{alertname="HoldfastDiskStalls", instance="a"}'}
           - {value: 1, labels: '{alertname="HoldfastDiskStalls", instance="b"}'}
           - {value: 1, labels: '{alertname="HoldfastStateRewritten", instance="a"}'}
+          - {value: 1, labels: '{alertname="HoldfastFilesRepaired", instance="b"}'}
+          - {value: 1, labels: '{alertname="HoldfastStorageAtRisk", instance="b"}'}
+          - {value: 1, labels: '{alertname="HoldfastStorageCheckOverdue", instance="b"}'}
           - {value: 1, labels: '{alertname="HoldfastDiskSlow", instance="a"}'}
           - {value: 1, labels: '{alertname="HoldfastNoRecentBackup"}'}
           - {value: 1, labels: '{alertname="HoldfastCertificateExpiresSoon", instance="a"}'}

@@ -203,7 +203,30 @@ groups:
         expr: increase(holdfast_state_rewrites_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: The storage engine of member {{ $labels.instance }} has failed, and its state was rewritten. Check its disk.
+          summary: Member {{ $labels.instance }} has rewritten its state after damage or a failure of its engine. Check its disk.
+          runbook: docs/recovery.md#damaged-state
+
+      - alert: HoldfastFilesRepaired
+        expr: increase(holdfast_storage_repairs_total{part!="state"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} has found damage in its {{ $labels.part }} files. Check its disk.
+          runbook: docs/recovery.md#damaged-state
+
+      # A repair of a large state takes minutes.
+      - alert: HoldfastStorageAtRisk
+        expr: holdfast_storage_at_risk == 1
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: Member {{ $labels.instance }} cannot read or repair its files. Do not restart it, and run `holdfast verify`.
+          runbook: docs/recovery.md#damaged-state
+
+      - alert: HoldfastStorageCheckOverdue
+        expr: holdfast_storage_check_age_seconds > 25 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} has not found its files intact in the last 25 hours. Run `holdfast verify`.
           runbook: docs/recovery.md#damaged-state
 
       - alert: HoldfastDiskSlow
