@@ -15,6 +15,7 @@ from cluster import Cluster, await_listener, free_port
 from drivers import PROGRAM, environment
 from inbox import PATIENCE, eventually, now
 from middleboxes import GOAWAY, LAST_ERROR_CODE, NO_ERROR, RST_STREAM, Balancer, Breaker
+from releases import ReleasedCluster, needs_releases
 
 EXIT_LOST, EXIT_CLOSED_PIPE = 74, 141
 # No hold ends by its own deadline while a test waits.
@@ -197,22 +198,40 @@ def test_a_stray_behind_a_balancer_stops_no_job(single: Cluster, tmp_path: Path)
     assert holder.wait(PATIENCE.get()) == 128 + 15
 
 
-def test_a_change_that_is_reset_is_not_sent_again(single: Cluster) -> None:
-    breaker = single.enter_context(closing(Breaker(single.endpoints[0])))
+def assert_in_doubt(cluster: Cluster, kind: int, code: int, *command: str) -> None:
+    done = with_reset(cluster, kind, code, *command)
+    assert done.returncode == 1, command
+    assert "may or may not have been made" in done.stderr, command
 
-    def assert_in_doubt(kind: int, code: int, *command: str) -> None:
+
+def with_reset(
+    cluster: Cluster, kind: int, code: int, *command: str
+) -> "subprocess.CompletedProcess[str]":
+    """The member carries out the call with the last argument, but its answer is lost."""
+    with closing(Breaker(cluster.endpoints[0])) as breaker:
         breaker.break_call(command[-1], kind, code, is_processed=True)
-        done = single.holdfast(*command, ETCDCTL_ENDPOINTS=breaker.url)
-        assert done.returncode == 1, command
-        assert "may or may not have been made" in done.stderr, command
+        done = cluster.holdfast(*command, ETCDCTL_ENDPOINTS=breaker.url)
+    assert breaker.broken == 1
+    return done
 
-    assert_in_doubt(
-        RST_STREAM, NO_ERROR, "member", "update", "m1", "--peer-urls", single.proxies()[0].url
-    )
+
+def test_a_change_that_is_reset_is_sent_again_only_with_a_number(single: Cluster) -> None:
+    update = ("member", "update", "m1", "--peer-urls", single.proxies()[0].url)
+    assert_in_doubt(single, RST_STREAM, NO_ERROR, *update)
+    for kind in (GOAWAY, RST_STREAM):
+        with_reset(single, kind, NO_ERROR, "put", "k", f"value-{kind}").check_returncode()
+    assert '"version":2,' in single.etcdctl("get", "k", "-w", "json")
+    single.etcdctl("put", "doomed", "v")
+    assert with_reset(single, RST_STREAM, NO_ERROR, "del", "doomed").stdout == "1\n"
+
+
+@needs_releases
+def test_a_put_without_a_number_that_is_reset_is_not_sent_again(tmp_path: Path) -> None:
     endings = [(GOAWAY, NO_ERROR)] + [(RST_STREAM, it) for it in range(LAST_ERROR_CODE + 1)]
-    for kind, code in endings:
-        assert_in_doubt(kind, code, "put", "k", f"value-{kind}-{code}")
-    assert f'"version":{len(endings)},' in single.etcdctl("get", "k", "-w", "json")
+    with ReleasedCluster(tmp_path, members=1) as single:
+        for kind, code in endings:
+            assert_in_doubt(single, kind, code, "put", "k", f"value-{kind}-{code}")
+        assert f'"version":{len(endings)},' in single.etcdctl("get", "k", "-w", "json")
 
 
 @contextmanager
