@@ -33,7 +33,6 @@ COMMANDS = {
 HTTP_CLIENTS = ("node", "java")
 # These still poll for each lock. They run only if they are named.
 NOT_YET = [
-    "node",
     # One entry on each side of this line.
     "java",
 ]

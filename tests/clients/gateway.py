@@ -112,8 +112,6 @@ class Channel:
         self.methods = methods
         self.commands: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self.received = 0
-        # The first name of each request.
-        self.names: dict[int, bytes] = {}
 
 
 class Gateway:
@@ -122,6 +120,8 @@ class Gateway:
     def __init__(self, cluster: Callable[[], str], violations: list[str]) -> None:
         self._cluster, self._violations = cluster, violations
         self._channels: dict[str, Channel] = {}
+        # The first name of each request, which outlasts its channel.
+        self._names: dict[int, bytes] = {}
         self._sending = threading.Lock()
 
     def handle(self, endpoint: int, methods: Methods, exchange: Exchange) -> None:
@@ -187,13 +187,13 @@ class Gateway:
             assert not request.commands or request.offset <= channel.received, "a gap"
             for command in request.commands[max(channel.received - request.offset, 0) :]:
                 if command.HasField("enter"):
-                    channel.names[command.enter.id] = command.enter.wants[0].name
+                    self._names[command.enter.id] = command.enter.wants[0].name
                 channel.commands.put(command.SerializeToString())
                 channel.received += 1
         if request.probe:
             channel.methods["etcdserverpb.KV/Range"](PROBE, context)
         obstacles = []
-        if names := {id: channel.names[id] for id in request.explain}:
+        if names := {id: self._names[id] for id in request.explain}:
             # Like a read of one lock, this is one call.
             lookup = holdfast("GetRequest")(name=names[request.explain[0]]).SerializeToString()
             found = channel.methods["holdfast.v1.Locks/Get"](lookup, context)

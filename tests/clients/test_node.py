@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from cluster import Cluster
-from drivers import ROOT, TARGET, THIN_CLIENTS, Call, Driver, lock
-from inbox import PATIENCE, now
+from drivers import CLIENTS, ROOT, TARGET, Call, Driver, lock
+from inbox import PATIENCE, eventually, now
+from services import REAL_LOGIN, stop_worker_and_standby
 from test_manual import blocks, example, run
-from thin import REAL_LOGIN, stop_worker_and_standby
 
 TOOLS = TARGET / "clients/node"
 GUIDE = ROOT / "docs/guide/node.md"
@@ -28,7 +28,7 @@ SUSPENDED = 100_000
 
 pytestmark = [
     pytest.mark.xdist_group("node"),
-    pytest.mark.skipif("node" not in THIN_CLIENTS, reason="node is not chosen"),
+    pytest.mark.skipif("node" not in CLIENTS, reason="node is not chosen"),
 ]
 
 # What the guide's service leaves to its reader. Its listeners follow those of the service.
@@ -54,15 +54,21 @@ def tool(folder: Path, *command: str | Path) -> str:
     return subprocess.check_output(command, cwd=folder, env=os.environ | VARIABLES, text=True)
 
 
+def install(folder: Path, source: Path, *, by_git: bool = False) -> None:
+    """Runs a line of the guide in a new project."""
+    (folder / "package.json").write_text('{"type": "module", "private": true}')
+    (lines,) = blocks("sh", GUIDE)
+    (line,) = (it for it in lines.splitlines() if it and ("git+" in it) == by_git)
+    tool(folder, "sh", "-c", f"{line.replace('/path/to', str(source))} --offline --no-audit")
+    assert [it.name for it in folder.glob("node_modules/[!.]*")] == ["holdfast-client"]
+
+
 @pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     packed = tmp_path_factory.mktemp("packed") / "missing"
     folder = tmp_path_factory.mktemp("project")
     subprocess.run([ROOT / ".ci/node", "pack", packed], check=True)
-    (folder / "package.json").write_text('{"type": "module", "private": true}')
-    (command,) = blocks("sh", GUIDE)
-    tool(folder, "sh", "-c", f"{command.replace('/path/to', str(packed)).strip()} --offline")
-    assert [it.name for it in folder.glob("node_modules/[!.]*")] == ["holdfast-client"]
+    install(folder, packed)
     for name in ("traps.mjs", "silent_names.mjs"):
         shutil.copy(Path(__file__).with_name("callers") / name, folder)
     return folder
@@ -82,22 +88,75 @@ def test_the_guide_runs_as_printed(single: Cluster, project: Path) -> None:
     # Most examples are JavaScript, where a caught error has no type.
     options += ["--useUnknownInCatchVariables", "false"]
     types = ["--lib", "es2022,esnext.disposable", "--typeRoots", f"{TOOLS}/node_modules/@types"]
-    tool(project, "tsc", *options, *types, "--types", "node", *files)
+    (whole_service := project / "service.ts").write_text(example("node/service.mjs"))
+    tool(project, "tsc", *options, *types, "--types", "node", whole_service, *files)
     programs = [file.with_suffix(".js") for file in files]
     (service,) = (it for it in programs if "nextJob" in it.read_text())
     (test,) = (it for it in programs if "node:test" in it.read_text())
     assert "pass 1" in run(single, project, NODE, test, **REAL_LOGIN)
     output = "".join(run(single, project, NODE, it) for it in programs if it not in (service, test))
     assert "exporting\n" in output
-    for line in ("in attempt 1", "billed here", "leader is 10.0.0.7:8080", "in slot 0", "token"):
+    for line in ("in attempt 1", "billed here", "color is green true", "in slot 0", "token"):
         assert line in output
     stored = single.etcdctl("get", "--prefix", "--keys-only", "").split()
     assert [key.rstrip("0123456789-") for key in stored] == [
         "billing/nightly.once/",
+        "config/color",
         "paid/",
-        "schedule",
     ]
     stop_worker_and_standby(single, NODE, service)
+
+
+def test_npm_installs_the_tag(single: Cluster, tmp_path: Path) -> None:
+    repository, folder = tmp_path / "holdfast", tmp_path / "application"
+    tool(tmp_path, "git", "init", "--quiet", repository)
+    for name, value in (("name", "test"), ("email", "test@example.invalid")):
+        tool(repository, "git", "config", f"user.{name}", value)
+    tool(repository, "git", "commit", "--quiet", "--allow-empty", "--message=the sources")
+    subprocess.run([ROOT / ".ci/node", "tag", repository], check=True)
+    assert tool(repository, "git", "status", "--porcelain") == ""
+    folder.mkdir()
+    install(folder, tmp_path, by_git=True)
+    shutil.rmtree(repository)
+    (code,) = blocks("js", ROOT / "clients/node/README.md")
+    (folder / "main.js").write_text(code)
+    assert "paying with token" in run(single, folder, NODE, "main.js")
+    assert (
+        tool(folder, NODE, "--print", 'typeof require("holdfast-client").connect') == "function\n"
+    )
+
+
+@pytest.mark.manual
+def test_the_service_shares_its_group_with_python_through_kills(
+    cluster: Cluster, project: Path
+) -> None:
+    (program := project / "whole-service.mjs").write_text(example("node/service.mjs"))
+    python = cluster.connect("threads")
+
+    def await_color(color: str, shards: int) -> None:
+        python.run("put", key="config/color", value=color)
+        eventually(
+            f"{shards} shards and the leader use {color}",
+            lambda: (
+                list(python.run("list", key="colors/")["values"].values()).count(color) == shards
+                and python.run("get", key="schedule")["value"] == color
+            ),
+        )
+
+    first = cluster.spawn(NODE, program)
+    await_color("red", 4)
+    rival = python.start("shards", name="consumers", member="python", count=4)
+    for _ in range(2):
+        rival.granted()
+    cluster.do("kill", member=cluster.leader())
+    await_color("green", 2)
+    second = cluster.spawn(NODE, program)
+    cluster.await_places("consumers/workers", 3)
+    first.kill()
+    await_color("blue", 2)
+    second.terminate()
+    assert second.wait(PATIENCE.get()) == 0
+    assert not cluster.places("scheduler")
 
 
 @pytest.mark.parametrize("host", ["member.test", "member"])
@@ -186,8 +245,7 @@ def test_a_leader_loop_outlasts_a_term_that_is_lost_before_it_begins(
     leader = traps.start("candidate")
     single.await_places("candidate", 1)
     single.etcdctl("del", "--prefix", "candidate/")
-    # The worker notices that at one of its next renewals.
-    time.sleep(TTL)
+    time.sleep(1)  # Nothing announces that the worker has received the loss.
     traps.finish()
     leader.granted()
     leader.succeeds()

@@ -1,15 +1,36 @@
 // Calls the methods of the worker thread, which makes all requests.
 
 import { Worker } from "node:worker_threads";
-import { type Deferred, deferred } from "./clock.js";
-import { Closed, errorOf, type HoldfastError, messageOf } from "./errors.js";
+import { type Deferred, deferred, isDoneBy, systemClock } from "./clock.js";
+import { Closed, errorOf, type HoldfastError, messageOf, OutcomeUnknown } from "./errors.js";
 import type { Call, Notice, Report, Service } from "./messages.js";
 import type { Settings } from "./settings.js";
 import source from "./worker-source.js";
 
+type Result<M extends keyof Service> = Promise<Awaited<ReturnType<Service[M]>>>;
+
+interface Pending extends Deferred<unknown> {
+  method: keyof Service;
+  keepsAlive: boolean;
+}
+
+const WRITES: (keyof Service)[] = [
+  "put",
+  "delete",
+  "deletePrefix",
+  "transact",
+  "publish",
+  "proclaim",
+];
+
+/** A worker cannot end while it reads a file or looks a name up, and either can hang. */
+const TERMINATION_MS = 1_000;
+
 export class Bridge {
   readonly #worker: Worker;
-  readonly #calls = new Map<number, Deferred<unknown>>();
+  readonly #calls = new Map<number, Pending>();
+  /** How many of them keep the process alive. */
+  #keepers = 0;
   #lastId = 0;
   /** Set when the worker has ended. */
   #end?: HoldfastError;
@@ -32,7 +53,7 @@ export class Bridge {
     this.#worker.on("message", (report: Report) => {
       if (report.kind === "result") this.#take(report.id)?.resolve(report.value);
       else if (report.kind !== "error") onNotice(report);
-      else this.#take(report.id)?.reject(errorOf(report.code, report.message));
+      else this.#take(report.id)?.reject(errorOf(report.code, report.message, report.holder));
     });
     const die = (cause: unknown) => {
       if (this.#end) return;
@@ -46,26 +67,25 @@ export class Bridge {
   }
 
   /** The process stays alive until the call has ended. */
-  async call<M extends keyof Service>(
-    method: M,
-    ...parameters: Parameters<Service[M]>
-  ): Promise<Awaited<ReturnType<Service[M]>>> {
-    if (this.#end) throw this.#end;
-    const call: Call = { id: ++this.#lastId, method, parameters };
-    this.#worker.postMessage(call);
-    const answer = deferred<unknown>();
-    this.#calls.set(call.id, answer);
-    this.#worker.ref();
-    return (await answer.promise) as Awaited<ReturnType<Service[M]>>;
+  call<M extends keyof Service>(method: M, ...parameters: Parameters<Service[M]>): Result<M> {
+    return this.#post(method, parameters, true) as Result<M>;
   }
 
-  /** For a call that only ends something. It fails only if the worker, and so that thing, is gone. */
-  async finish<M extends "cancel" | "release" | "beginClose">(
+  /** The process may exit during the call. */
+  callInBackground<M extends keyof Service>(
     method: M,
     ...parameters: Parameters<Service[M]>
-  ): Promise<void> {
+  ): Result<M> {
+    return this.#post(method, parameters, false) as Result<M>;
+  }
+
+  /** For a call that has nothing left to do if the worker is gone. */
+  async finish<M extends "cancel" | "release" | "beginClose" | "keep" | "explain">(
+    method: M,
+    ...parameters: Parameters<Service[M]>
+  ): Promise<Awaited<ReturnType<Service[M]>> | undefined> {
     try {
-      await this.call(method, ...parameters);
+      return await this.call(method, ...parameters);
     } catch (error) {
       if (error !== this.#end) throw error;
     }
@@ -73,18 +93,31 @@ export class Bridge {
 
   async stop(): Promise<void> {
     this.#fail(new Closed("the client is closed"));
-    await this.#worker.terminate();
+    await isDoneBy(systemClock, systemClock.now() + TERMINATION_MS, this.#worker.terminate());
   }
 
-  #take(id: number): Deferred<unknown> | undefined {
+  async #post(method: keyof Service, parameters: unknown[], keepsAlive: boolean): Promise<unknown> {
+    if (this.#end) throw this.#end;
+    const call: Call = { id: ++this.#lastId, method, parameters };
+    this.#worker.postMessage(call);
+    const answer = { ...deferred<unknown>(), method, keepsAlive };
+    this.#calls.set(call.id, answer);
+    if (keepsAlive && this.#keepers++ === 0) this.#worker.ref();
+    return answer.promise;
+  }
+
+  #take(id: number): Pending | undefined {
     const call = this.#calls.get(id);
     this.#calls.delete(id);
-    if (this.#calls.size === 0 && !this.#end) this.#worker.unref();
+    if (call?.keepsAlive && --this.#keepers === 0 && !this.#end) this.#worker.unref();
     return call;
   }
 
   #fail(error: HoldfastError): void {
     this.#end ??= error;
-    for (const id of [...this.#calls.keys()]) this.#take(id)?.reject(this.#end);
+    const doubt = new OutcomeUnknown(`the write may have taken effect: ${this.#end.message}`);
+    for (const [id, { method }] of this.#calls) {
+      this.#take(id)?.reject(WRITES.includes(method) ? doubt : this.#end);
+    }
   }
 }

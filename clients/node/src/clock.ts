@@ -33,8 +33,9 @@ function recentNow(): number {
   return recent.time;
 }
 
-/** Timers that are not due soon share one of Node's, which keeps the process alive. */
-export function clockOf(now: () => number): Clock {
+/** Timers that are not due soon share one of Node's. */
+export function clockOf(now: () => number, { keepsAlive = true } = {}): Clock {
+  const marked = (timer: NodeJS.Timeout) => (keepsAlive ? timer.ref() : timer.unref());
   const distant = new Map<() => void, number>();
   let sweeper: NodeJS.Timeout | undefined;
 
@@ -45,7 +46,7 @@ export function clockOf(now: () => number): Clock {
       distant.delete(arm);
       arm();
     }
-    sweeper = distant.size > 0 ? setTimeout(sweep, LOOK_MS) : undefined;
+    sweeper = distant.size > 0 ? marked(setTimeout(sweep, LOOK_MS)) : undefined;
   }
 
   function at(time: number, action: () => void): () => void {
@@ -54,10 +55,10 @@ export function clockOf(now: () => number): Clock {
       const leftMs = time - now();
       if (leftMs > SOON_MS) {
         distant.set(arm, time);
-        sweeper = sweeper?.ref() ?? setTimeout(sweep, LOOK_MS);
+        sweeper = marked(sweeper ?? setTimeout(sweep, LOOK_MS));
       } else {
         const look = () => (now() >= time ? action() : arm());
-        timer = setTimeout(look, Math.min(Math.max(leftMs, 0), LOOK_MS));
+        timer = marked(setTimeout(look, Math.min(Math.max(leftMs, 0), LOOK_MS)));
       }
     }
     arm();
@@ -71,6 +72,8 @@ export function clockOf(now: () => number): Clock {
 }
 
 export const systemClock = clockOf(now);
+/** Its timers let the process exit. */
+export const backgroundClock = clockOf(now, { keepsAlive: false });
 /** Not for the application's thread, whose tests may freeze `Date`. */
 export const workerClock = clockOf(recentNow);
 

@@ -4,21 +4,22 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import type { Hold } from "./hold.js";
 
 const enclosing = new AsyncLocalStorage<readonly Hold[]>();
-let runningJobs = 0;
+const IS_CHEAP = Number.parseInt(process.versions.node, 10) >= 24;
+let running = 0;
 
 /**
- * Runs `work`, so that the calls that a job makes have `hold` among their enclosing holds.
+ * Runs `work`, so that the calls that it makes have `hold` among their enclosing holds.
  *
  * Before Node 24, an enabled storage slows every promise of the process. So it is disabled between
- * jobs, and leaders, whose work lasts, do not use it.
+ * jobs, and there leaders and shards, whose work lasts, do not use it.
  */
 export async function runUnder<T>(hold: Hold, work: () => T | PromiseLike<T>): Promise<T> {
-  if (!hold.isJob) return work();
-  runningJobs++;
+  if (!hold.isJob && !IS_CHEAP) return work();
+  running++;
   try {
     return await enclosing.run([...enclosingHolds(), hold], work);
   } finally {
-    if (--runningJobs === 0) enclosing.disable();
+    if (--running === 0) enclosing.disable();
   }
 }
 

@@ -1,5 +1,6 @@
 // The errors of the package. Match them by `instanceof` or by `code`.
 
+import type { Holder } from "./messages.js";
 import { escaped } from "./text.js";
 
 export class HoldfastError extends Error {
@@ -14,6 +15,13 @@ export class HoldfastError extends Error {
 /** Others held the lock for the whole wait. */
 export class Busy extends HoldfastError {
   override readonly code = "busy";
+  /** The first holder, unless there is none, or no member has named it in time. */
+  readonly holder?: Holder;
+
+  constructor(message?: string, options?: ErrorOptions & { holder?: Holder }) {
+    super(message, options);
+    this.holder = options?.holder;
+  }
 }
 
 /** The hold has ended, so stop the work. Or a waiter was removed by force. */
@@ -31,7 +39,7 @@ export class Unavailable extends HoldfastError {
   override readonly code: "unavailable" | "unknown" = "unavailable";
 }
 
-/** The write may have taken effect, so read before you repeat it. */
+/** The write's time or lock has ended first. It may have taken effect, so read before you repeat it. */
 export class OutcomeUnknown extends Unavailable {
   override readonly code = "unknown";
 }
@@ -108,7 +116,8 @@ function hasInstance(this: typeof HoldfastError, value: unknown): boolean {
 }
 
 /** Restores an error that has come from the worker. */
-export function errorOf(code: string, message: string): HoldfastError {
+export function errorOf(code: string, message: string, holder?: Holder): HoldfastError {
+  if (holder) return new Busy(message, { holder });
   return new (BY_CODE.get(code) ?? HoldfastError)(message);
 }
 

@@ -4,11 +4,15 @@ import { setMaxListeners } from "node:events";
 import type { Bridge } from "./bridge.js";
 import { type Clock, deferred } from "./clock.js";
 import { LockLost } from "./errors.js";
-import type { Lease } from "./lease.js";
-import type { Ask, Grant, Parting, Terms } from "./messages.js";
+import { encoded, Keys, type TransactOptions, type Value, type Values } from "./keys.js";
+import { Lease } from "./lease.js";
+import { type Ask, type Grant, type Parting, type Place, SHARED, type Terms } from "./messages.js";
+import { expect } from "./settings.js";
+import { claimOf } from "./terms.js";
 
-/** What work gets while it holds a lock. */
+/** What most work needs while it holds a lock. The client passes a `Holding`, which has more. */
 export interface Guard {
+  /** Of several locks, this is the first. So are `slot` and `floor`. */
   readonly name: string;
   /** The fencing token, which grows from each holder to the next. */
   readonly token: number;
@@ -24,7 +28,7 @@ export interface Guard {
    * listener is called, but those two checks fail, because the lock is released.
    */
   readonly signal: AbortSignal;
-  /** Resolves when a client asks for the lock, which is noticed at a renewal. */
+  /** Resolves when a client asks for the lock. The holder decides. */
   readonly asked: Promise<Ask>;
   /** Reports to the watchdog that the work is not stuck. */
   progress(): void;
@@ -34,6 +38,45 @@ export interface Guard {
   put(key: string, value: string | Uint8Array): Promise<void>;
   /** Deletes a key, as `put` writes one. Returns whether it existed. */
   delete(key: string): Promise<boolean>;
+}
+
+/** What work gets while it holds a lock. Its calls on keys take effect only while the lock is held. */
+export interface Holding extends Guard {
+  /** The slot, floor, weight and limit for each name. */
+  readonly places: ReadonlyMap<string, Place>;
+  /** As `Client.transact`, if the lock is still held. */
+  transact(changes: Values, options?: TransactOptions): Promise<boolean>;
+  /** As `Client.compareAndSwap`, if the lock is still held. */
+  compareAndSwap(
+    key: string,
+    expected: Value | null | undefined,
+    value: Value | null,
+  ): Promise<boolean>;
+  /** Changes the value that observers see. Only an exclusive holder can. */
+  proclaim(value: Value): Promise<void>;
+  /** Turns the lock into a read lock with the same token. Finish all writes before. */
+  downgrade(name?: string): Promise<void>;
+  /** Raises the limit or lowers the weight of a hold, which keeps its token. */
+  relax(options: RelaxOptions): Promise<void>;
+  /**
+   * A release returns when the cluster has confirmed it, or in an outage after 3 s. After that, this
+   * waits until others can find the lock free, or rejects with `Unavailable` after the timeout.
+   */
+  released(): Promise<void>;
+}
+
+export interface RelaxOptions {
+  limit: number;
+  /** Default 1. */
+  weight?: number;
+  /** Chooses one of several locks. By default it is the first. */
+  name?: string;
+}
+
+/** The hold of one shard. */
+export interface Shard extends Holding {
+  /** It counts from 0. */
+  readonly number: number;
 }
 
 /** A hold that its owner must release, best by `await using`. */
@@ -64,16 +107,20 @@ export interface Parts {
   bridge: Pick<Bridge, "call" | "finish">;
   clock: Clock;
   /** Its name in the worker. */
-  number: number;
+  handle: number;
   terms: Terms;
   grant: Grant;
-  lease: Lease;
+  /** Whether the client has closed, and has left nothing in the cluster. */
+  hasLeftAll(): boolean;
   /** Reports a loss, and returns its error. */
   onLoss(cause: string): LockLost;
 }
 
-export class Hold implements Held, Term, Attempt {
-  readonly number: number;
+export class Hold implements Held, Term, Attempt, Shard {
+  readonly handle: number;
+  /** Only a shard has one. */
+  number = 0;
+  places: ReadonlyMap<string, Place>;
   readonly name: string;
   readonly id: string;
   readonly token: number;
@@ -92,22 +139,29 @@ export class Hold implements Held, Term, Attempt {
   /** Resolves when the lock has been given up. */
   readonly left = this.#left.promise;
   readonly #parts: Parts;
+  readonly #lease: Lease;
+  readonly #keys: Keys;
+  #releasing?: Promise<boolean | undefined>;
   #loss?: LockLost;
   /** After work that has succeeded, checks fail, but the signal never fires. */
   #hasSucceeded = false;
   #released?: LockLost;
   #parting?: Parting;
+  #isStopped = false;
   #hasEnded = false;
   #cancelTimer = () => {};
 
   constructor(parts: Parts) {
     this.#parts = parts;
-    this.number = parts.number;
-    this.name = parts.terms.name;
-    this.id = parts.terms.once ?? "";
+    this.#lease = new Lease(parts.grant.memory);
+    this.#keys = new Keys(parts.bridge, parts.handle);
+    this.handle = parts.handle;
+    this.name = parts.terms.claims[0].name;
+    this.id = parts.terms.once?.id ?? "";
+    this.places = parts.grant.places;
     this.token = parts.grant.token;
-    this.slot = parts.grant.slot;
-    this.floor = parts.grant.floor;
+    this.slot = this.places.get(this.name)?.slot ?? 0;
+    this.floor = this.places.get(this.name)?.floor ?? 0;
     this.attempt = parts.grant.attempt ?? 0;
     if (parts.grant.asked) this.noteAsk(parts.grant.asked);
     this.#watch();
@@ -117,9 +171,9 @@ export class Hold implements Held, Term, Attempt {
     return !this.#hasEnded;
   }
 
-  /** Whether a drain lets its work finish. Only a leader has a value. */
+  /** Whether a drain lets its work finish. */
   get isJob(): boolean {
-    return this.#parts.terms.value === undefined;
+    return this.#parts.terms.role === "lock";
   }
 
   get isOnce(): boolean {
@@ -128,20 +182,22 @@ export class Hold implements Held, Term, Attempt {
 
   /** Reads the clock, and stops the work if its time is over. */
   check(): void {
-    const { clock, lease } = this.#parts;
-    if (!this.#hasEnded && clock.now() >= lease.stopAt) this.lose(lease.cause);
+    const lease = this.#lease;
+    if (!this.#hasEnded && this.#parts.clock.now() >= lease.stopAt) this.lose(lease.cause);
   }
 
   lose(cause: string): void {
     if (this.#hasEnded || this.#loss) return;
     this.#loss = this.#parts.onLoss(cause);
-    const lost = this.#parts.lease.ownCause;
-    if (lost) this.#parting = { lost };
+    const lost = this.#lease.ownCause;
+    // After a close or a transfer, the work has not ended for this loss.
+    if (lost && !this.#isStopped) this.#parting = { lost };
     this.stop(this.#loss);
   }
 
   /** Tells the work to stop, while the lock is kept. */
   stop(reason: unknown): void {
+    this.#isStopped = true;
     if (!this.#hasSucceeded) this.#stop.abort(reason);
   }
 
@@ -169,7 +225,8 @@ export class Hold implements Held, Term, Attempt {
 
   release = async (): Promise<void> => {
     const loss = this.#hasEnded ? undefined : this.end();
-    await this.#parts.bridge.finish("release", this.number, this.#parting);
+    this.#releasing ??= this.#parts.bridge.finish("release", this.handle, this.#parting);
+    await this.#releasing;
     this.#left.resolve();
     if (loss) throw loss;
   };
@@ -180,23 +237,47 @@ export class Hold implements Held, Term, Attempt {
 
   // These are properties, so that work can destructure its guard.
 
-  progress = (): void => this.#parts.lease.progress(this.#parts.clock.now());
+  progress = (): void => this.#lease.progress(this.#parts.clock.now());
 
   setDetail = (text: string): void => {
     this.detail = String(text);
   };
 
-  get = async (key: string): Promise<Buffer | undefined> =>
-    bufferOf(await this.#parts.bridge.call("get", key, this.number));
+  get: Guard["get"] = (key) => this.#keys.get(key);
 
-  // The copy keeps the rest of a pooled buffer from being cloned.
-  put = async (key: string, value: string | Uint8Array): Promise<void> =>
-    this.#parts.bridge.call("put", key, new Uint8Array(Buffer.from(value)), this.number);
+  put: Guard["put"] = (key, value) => this.#keys.put(key, value);
 
-  delete = (key: string): Promise<boolean> => this.#parts.bridge.call("delete", key, this.number);
+  delete: Guard["delete"] = (key) => this.#keys.delete(key);
 
-  proclaim = (value: string): Promise<void> =>
-    this.#parts.bridge.call("proclaim", value, this.number);
+  transact: Holding["transact"] = (changes, options) => this.#keys.transact(changes, options);
+
+  compareAndSwap: Holding["compareAndSwap"] = (key, expected, value) =>
+    this.#keys.compareAndSwap(key, expected, value);
+
+  proclaim = async (value: Value): Promise<void> =>
+    this.#parts.bridge.call("proclaim", encoded(value), this.handle);
+
+  downgrade = (name?: string): Promise<void> => this.relax({ name, limit: SHARED });
+
+  relax = async ({ name = this.name, ...share }: RelaxOptions): Promise<void> => {
+    const { weight, limit } = claimOf({ name, ...share });
+    const place = this.places.get(name);
+    expect(place !== undefined, `this guard does not hold ${name}`);
+    const present = `${name} has the weight ${place.weight} and the limit ${place.limit}`;
+    const isWeaker = weight <= place.weight && limit >= place.limit;
+    expect(isWeaker, `${present}: the weight can only fall, and the limit only rise`);
+    this.places = new Map(this.places).set(name, { ...place, weight, limit });
+    await this.#parts.bridge.call("relax", this.handle, { name, weight, limit });
+  };
+
+  released = async (): Promise<void> => {
+    expect(this.#hasEnded, `the lock ${this.name} is not released yet: wait outside its work`);
+    await this.left;
+    if (await this.#releasing) return;
+    await this.#parts.bridge.call("released", this.handle).catch((error) => {
+      if (!this.#parts.hasLeftAll()) throw error;
+    });
+  };
 
   #releasedError(): LockLost {
     this.#released ??= new LockLost(`the lock ${this.name} is released`);
@@ -205,15 +286,11 @@ export class Hold implements Held, Term, Attempt {
 
   /** The timer needs nothing from the worker. It keeps the process alive until the work ends. */
   #watch(): void {
-    const { clock, lease } = this.#parts;
     this.check();
     if (this.#hasEnded) return;
-    this.#cancelTimer = clock.at(this.#loss ? Infinity : lease.stopAt, () => this.#watch());
+    const time = this.#loss ? Infinity : this.#lease.stopAt;
+    this.#cancelTimer = this.#parts.clock.at(time, () => this.#watch());
   }
-}
-
-export function bufferOf(bytes: Uint8Array | undefined): Buffer | undefined {
-  return bytes && Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength);
 }
 
 /** Makes `signal` call `check` before it reports its state. An error from that reads as an abort. */

@@ -1,14 +1,6 @@
 /// <reference types="node" preserve="true" />
-export type {
-  CallOptions,
-  Client,
-  CloseOptions,
-  Done,
-  LeadOptions,
-  LockOptions,
-  OnceOptions,
-} from "./client.js";
-export { connect } from "./client.js";
+export type { Client } from "./client.js";
+export { connect, createClient } from "./client.js";
 export {
   Busy,
   Closed,
@@ -26,6 +18,27 @@ export {
   Unrecorded,
   Unsupported,
 } from "./errors.js";
-export type { Attempt, Guard, Held, Term } from "./hold.js";
-export type { Ask, EventName, Leader } from "./messages.js";
+export type { Group } from "./group.js";
+export type { Attempt, Guard, Held, Holding, RelaxOptions, Shard, Term } from "./hold.js";
+export type { Contender, Incumbent, Queue } from "./insight.js";
+export type { TransactOptions, Value, Values } from "./keys.js";
+export type { Ask, EventName, Holder, Leader, Place, Status } from "./messages.js";
+export type {
+  CallOptions,
+  CampaignOptions,
+  CloseOptions,
+  DeleteOptions,
+  Done,
+  GroupOptions,
+  LeadOptions,
+  LockOptions,
+  Names,
+  OnceOptions,
+  ShardOptions,
+  ViewOptions,
+  Want,
+} from "./options.js";
 export type { Options } from "./settings.js";
+export type { TestMember, TestMemberOptions } from "./testing.js";
+export { startTestMember } from "./testing.js";
+export type { Snapshot, Update, View } from "./watch.js";

@@ -1,48 +1,81 @@
-// Warns once of a wait that lasts long, so that two such lines in a log show a deadlock.
-//
-// The answer to each poll names the holder, so this makes no requests.
+// Looks after a wait that lasts. It fails one for the caller's own lock, and warns once of any other,
+// so that two such lines in a log show a deadlock.
 
 import type { Clock } from "./clock.js";
+import { InvalidArgument } from "./errors.js";
 import type { Hold } from "./hold.js";
-import type { Holder, Log, Wish } from "./messages.js";
+import type { Holder, Log, Terms, Wish } from "./messages.js";
 
 const LONG_MS = 30_000;
+/** The holder is read this long before the warning, which never waits for it. */
+const LEAD_MS = 2_000;
+/**
+ * Node cannot show whether work awaits a request, or only starts it for later. Such work usually ends
+ * soon, so a request for its own lock fails only after this time.
+ */
+const REENTRY_MS = 5_000;
 
-type Own = Pick<Hold, "name" | "isWorking">;
+type Own = Pick<Hold, "name" | "places" | "isWorking">;
 
-export class LongWait {
-  /** Call it when the wait is over. */
-  readonly end: () => void;
-  #holder?: Holder;
+export interface Waiter {
+  /** The caller's own holds. */
+  outer: Own[];
+  /** Names its place in the source. */
+  site(): string | undefined;
+  explain(): Promise<Holder | undefined>;
+}
 
-  /** `outer` are the caller's own holds, and `site` names its place in the source. */
-  constructor(
-    clock: Clock,
-    log: Log,
-    { terms, waitMs }: Pick<Wish, "terms" | "waitMs">,
-    private readonly outer: Own[],
-    private readonly site: () => string | undefined,
-  ) {
-    const warn = () => log("waiting", this.#describe(terms.name));
-    // A wait that ends by then names the holder in its error.
-    this.end = waitMs > LONG_MS ? clock.at(clock.now() + LONG_MS, warn) : () => {};
-  }
+/** Returns a function to call when the wait is over. */
+export function warnOfLongWait(
+  clock: Clock,
+  log: Log,
+  { terms, waitMs }: Pick<Wish, "terms" | "waitMs">,
+  waiter: Waiter,
+): () => void {
+  // A wait that ends by then names the holder in its error.
+  if (waitMs <= LONG_MS) return () => {};
+  let holder: Holder | undefined;
+  let cancel = clock.at(clock.now() + LONG_MS - LEAD_MS, async () => {
+    cancel = clock.at(clock.now() + LEAD_MS, () => log("waiting", describe(terms, holder, waiter)));
+    holder = await waiter.explain();
+  });
+  return () => cancel();
+}
 
-  noteHolder(holder: Holder | undefined): void {
-    this.#holder = holder;
-  }
+/** Calls `fail` if `outer` keeps the request waiting. Returns a function to call when the wait is over. */
+export function refuseReentry(
+  clock: Clock,
+  terms: Terms,
+  outer: Own[],
+  fail: (error: InvalidArgument) => void,
+): () => void {
+  if (reentered(terms, outer) === undefined) return () => {};
+  return clock.at(clock.now() + REENTRY_MS, () => {
+    const name = reentered(terms, outer);
+    const text =
+      `the enclosing work holds ${name}, and locks are not reentrant: pass its guard to the inner ` +
+      "code, or set waitMs if that work does not await this call";
+    if (name !== undefined) fail(new InvalidArgument(text));
+  });
+}
 
-  #describe(name: string): string {
-    const holder = this.#holder;
-    const parts = [
-      `still waiting for lock "${name}" after ${LONG_MS / 1000} s`,
-      holder ? `it is held by ${holder.owner} (token ${holder.token})` : "its holder is unknown",
-    ];
-    const own = this.outer.filter((it) => it.isWorking);
-    const names = own.map((it) => `"${it.name}"`);
-    if (names.length > 0) parts.push(`this caller holds ${names.join(", ")}`);
-    const site = this.site();
-    if (site) parts.push(`it asked at ${site}`);
-    return parts.join("; ");
-  }
+function reentered({ claims }: Terms, outer: Own[]): string | undefined {
+  return claims.find((claim) => {
+    const own = outer.flatMap((it) => (it.isWorking && it.places.get(claim.name)) || []);
+    const weight = own.reduce((sum, it) => sum + it.weight, claim.weight);
+    return weight > Math.min(claim.limit, ...own.map((it) => it.limit));
+  })?.name;
+}
+
+function describe({ claims }: Terms, holder: Holder | undefined, { outer, site }: Waiter): string {
+  const quoted = (all: { name: string }[]) => all.map((it) => `"${it.name}"`).join(", ");
+  const parts = [
+    `still waiting for lock ${quoted(claims)} after ${LONG_MS / 1000} s`,
+    holder ? `it is held by ${holder.owner} (token ${holder.token})` : "its holder is unknown",
+  ];
+  const own = outer.filter((it) => it.isWorking);
+  if (own.length > 0) parts.push(`this caller holds ${quoted(own)}`);
+  const place = site();
+  if (place) parts.push(`it asked at ${place}`);
+  return parts.join("; ");
 }

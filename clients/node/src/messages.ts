@@ -1,4 +1,8 @@
-// What the application's thread and the worker send each other.
+// What the application's thread and the worker send each other. Keys and names are text, and
+// values are base64.
+
+import type { FollowResponse, Lock } from "./proto.js";
+import type { Settings } from "./settings.js";
 
 export type EventName =
   | "lost"
@@ -11,6 +15,15 @@ export type EventName =
   | "unreleased"
   | "password_file"
   | "reap"
+  | "granted"
+  | "released"
+  | "stale"
+  | "cannot_watch"
+  | "rival"
+  | "unpublished"
+  | "hung"
+  | "requeued"
+  | "tokens_went_back"
   | "stray_endpoint"
   | "cluster_changed";
 
@@ -34,16 +47,45 @@ export interface Holder {
   token: number;
 }
 
-/** The fields of `/v1/locks/acquire` that are the same in each poll. */
-export interface Terms {
+/** A hold's part of one lock or semaphore. `slot` and `floor` are as in the guard. */
+export interface Place {
+  readonly slot: number;
+  readonly floor: number;
+  readonly weight: number;
+  readonly limit: number;
+}
+
+/** The state of a client's session. */
+export interface Status {
+  /** Whether a member has confirmed the session in time, so that locks can be held. */
+  connected: boolean;
+  /** The endpoint that is used, or was used last. */
+  endpoint: string;
+  /** The id and the incarnation of the cluster, once a member has responded. */
+  cluster?: string;
+  /** Why the client is not connected. */
+  trouble?: string;
+}
+
+/** The limit of a read lock, which is also the greatest. */
+export const SHARED = 2 ** 32 - 1;
+
+export interface Claim {
   name: string;
-  shared?: true;
-  limit?: number;
-  weight?: number;
+  weight: number;
+  limit: number;
   value?: string;
-  once?: string;
-  attempts?: number | "unlimited";
-  retention_seconds?: number;
+}
+
+export interface Terms {
+  /** The first names the hold. */
+  claims: [Claim, ...Claim[]];
+  /** Only the work of a `lock` is a job, which a drain lets finish. */
+  role: "lock" | "leader" | "shard" | "member";
+  /** 0 attempts are unlimited, and a retention of 0 keeps the record. */
+  once?: { id: string; attempts: number; retentionSeconds: number };
+  /** For a shard: the id of its `join`. */
+  membership?: number;
 }
 
 export interface Wish {
@@ -51,27 +93,26 @@ export interface Wish {
   hold: number;
   terms: Terms;
   waitMs: number;
-  /** Within that time, the wait outlasts a store that is full for so long. Default 0. */
+  /** Within that time, `once` outlasts a store that is full for so long. Default 0. */
   fullStoreMs?: number;
-  /** The memory of its `Lease`. */
-  memory: SharedArrayBuffer;
 }
 
 export interface Grant {
   token: number;
-  slot: number;
-  floor: number;
+  places: Map<string, Place>;
   attempt?: number;
   asked?: Ask;
+  /** The memory of its `Lease`. */
+  memory: SharedArrayBuffer;
 }
 
 export interface Outcome {
   result: "succeeded" | "failed";
   detail?: string;
-  keep_lock?: true;
+  keepsLock?: true;
 }
 
-/** The fields of a release that say how its hold has ended. */
+/** How a hold has ended. */
 export interface Parting {
   /** The work of `once` has not begun, so the member takes its start back. */
   unused?: true;
@@ -79,26 +120,65 @@ export interface Parting {
   lost?: "unconfirmed" | "watchdog";
 }
 
-/** The methods of the worker. */
+/** A key with its value. Without one, the key is deleted or does not exist. */
+export type Setting = [key: string, value?: string];
+
+export interface Subscription {
+  id: number;
+  /** The fields of a FollowRequest, without the cursor. */
+  subject: object;
+  /** Whether a stale reader needs the present state, instead of the changes that it has missed. */
+  skipsBacklog?: boolean;
+}
+
+/** The messages of one update, and when the last has arrived. */
+export interface News {
+  messages: FollowResponse[];
+  at: number;
+}
+
+/** A state that no member has confirmed for this long is stale. Replacing a stream takes less. */
+export const STALE_MS = 7_000;
+
+/** The methods of the worker. With a `hold`, a call on keys is fenced. */
 export interface Service {
+  /** Opens the session, or fails within the timeout. */
   connect(): Promise<void>;
+  /** Opens a session in the background, unless there is one. */
+  keep(): Promise<void>;
+  /** Replaces the endpoints and the login. */
+  configure(settings: Settings): Promise<void>;
   /** `done` is the attempt of `once` that has succeeded before. */
   acquire(wish: Wish): Promise<Grant | { done: number }>;
-  /** Ends the wait of `acquire`, unless that is over. */
-  cancel(hold: number): Promise<void>;
-  /** Records the result of `once` within `offerMs`, and releases unless `keep_lock` is set. */
+  /** Stays in a group, through all losses, until it is cancelled. */
+  join(id: number, terms: Terms): Promise<void>;
+  /** Waits for the next update. After a failure it may be called again. */
+  next(subscription: Subscription): Promise<News>;
+  /** Ends the wait, the membership or the subscription with this number, unless that is over. */
+  cancel(id: number): Promise<void>;
+  /** Reads who holds the lock for which `hold` waits. */
+  explain(hold: number): Promise<Holder | undefined>;
+  relax(hold: number, claim: Claim): Promise<void>;
+  /** Records the result of `once` within `offerMs`, and releases unless `keepsLock` is set. */
   record(hold: number, outcome: Outcome, offerMs: number): Promise<void>;
-  /** Returns within the timeout. The release may then continue in the background. */
-  release(hold: number, parting?: Parting): Promise<void>;
-  get(key: string, hold?: number): Promise<Uint8Array | undefined>;
-  put(key: string, value: Uint8Array, hold: number): Promise<void>;
-  delete(key: string, hold: number): Promise<boolean>;
+  /** Returns within 3 s whether the release is confirmed. Otherwise it continues. */
+  release(hold: number, parting?: Parting): Promise<boolean>;
+  /** Waits for that confirmation, within the timeout. */
+  released(hold: number): Promise<void>;
+  get(key: string, hold?: number): Promise<string | undefined>;
+  put(key: string, value: string, hold?: number): Promise<void>;
+  delete(key: string, hold?: number): Promise<boolean>;
+  deletePrefix(prefix: string, force: boolean): Promise<number>;
+  transact(changes: Setting[], expected: Setting[], hold?: number): Promise<boolean>;
+  list(prefix: string): Promise<FollowResponse[]>;
+  publish(key: string, value: string): Promise<void>;
   proclaim(value: string, hold: number): Promise<void>;
-  leader(name: string): Promise<Leader | undefined>;
+  leader(name: string): Promise<{ value?: string; token: number; owner: string } | undefined>;
+  queue(name: string): Promise<Lock>;
   /** Ends all waits and the pauses between attempts, and stops offering results after `patienceMs`. */
   beginClose(patienceMs: number): Promise<void>;
-  /** Waits up to `patienceMs` for the background, and fails if a release is left undone. */
-  drain(patienceMs: number): Promise<void>;
+  /** Ends the session within `patienceMs`, and fails if a lock or a key is left to its TTL. */
+  close(patienceMs: number): Promise<void>;
 }
 
 export interface Call {
@@ -107,17 +187,20 @@ export interface Call {
   parameters: unknown[];
 }
 
+export interface SessionState extends Omit<Status, "connected"> {
+  ttlMs: number;
+  /** When holds end, unless the session is renewed before. */
+  usableUntil: number;
+}
+
 /** What the worker reports without being asked. */
 export type Notice =
   | { kind: "event"; event: EventName; text: string }
   | { kind: "ended"; hold: number }
-  /** A poll of this wait has not got the lock. */
-  | { kind: "busy"; hold: number; holder?: Holder }
   | { kind: "asked"; hold: number; ask: Ask }
-  /** The latest failure of a renewal, or nothing after a success. */
-  | { kind: "trouble"; text?: string };
+  | { kind: "session"; state: SessionState };
 
 export type Report =
   | Notice
   | { kind: "result"; id: number; value: unknown }
-  | { kind: "error"; id: number; code: string; message: string };
+  | { kind: "error"; id: number; code: string; message: string; holder?: Holder };

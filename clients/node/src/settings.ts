@@ -10,7 +10,7 @@ import { describeNumber, hasKnownSecret, isPath } from "./secrets.js";
 export interface Options {
   /** All members. Default `ETCDCTL_ENDPOINTS`, or else 127.0.0.1:2379. */
   endpoints?: string | readonly string[];
-  /** The locks of a dead process are free after this time, in whole seconds. Default 30,000. */
+  /** The locks of a dead process are free after this time, in whole seconds. By default the cluster chooses. */
   ttlMs?: number;
   /** Work is told to stop this long before its lease can expire. Default a fifth of the TTL. */
   graceMs?: number;
@@ -36,6 +36,8 @@ export interface Options {
   listedOrder?: boolean;
   /** Receives losses and warnings. By default they go to `process.emitWarning`. */
   onEvent?: (event: EventName, text: string) => void;
+  /** Also reports each grant, each release, and each change of the session's member. */
+  verbose?: boolean;
 }
 
 /** A file that an option or a variable names. */
@@ -51,7 +53,9 @@ export interface Settings {
   endpoints: string[];
   /** The application has chosen that order. */
   isListed: boolean;
+  /** Until the cluster has granted one, this is the chosen TTL, or else the usual default. */
   ttlMs: number;
+  hasChosenTtl: boolean;
   graceMs?: number;
   timeoutMs: number;
   watchdogMs: number;
@@ -105,6 +109,7 @@ export function resolveSettings(options: Options, variables: Variables): Setting
     endpoints: keepsOrder ? endpoints : shuffled(endpoints),
     isListed: keepsOrder,
     ttlMs,
+    hasChosenTtl: options.ttlMs !== undefined,
     graceMs,
     timeoutMs: duration("timeoutMs", options.timeoutMs) ?? DEFAULT_TIMEOUT_MS,
     watchdogMs: duration("watchdogMs", options.watchdogMs) ?? Infinity,
@@ -117,6 +122,10 @@ export function resolveSettings(options: Options, variables: Variables): Setting
     allowsPartialChains: !trustsProcess || allowsPartialChains(variables.NODE_EXTRA_CA_CERTS),
     reapFolder: variables.HOLDFAST_REAP,
   };
+}
+
+export function graceOf({ graceMs, ttlMs }: Pick<Settings, "graceMs" | "ttlMs">): number {
+  return graceMs ?? ttlMs / 5;
 }
 
 export function expect(condition: boolean, message: string): asserts condition {

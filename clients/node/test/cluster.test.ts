@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Home } from "../src/worker/home.js";
-import { problem, TTL_MS, World } from "./world.js";
+import { json, NO_LEADER, onceOf, problem, TTL_MS, World, WRONG_PASSWORD } from "./world.js";
 
 const LONG = { ttlMs: 600_000 };
 
@@ -23,7 +23,7 @@ test("a foreign member that answers just after the others is noticed", async () 
 test("a silent member or one without a leader does not prevent the start", async () => {
   const world = new World();
   world.silent.add("a");
-  world.script = ({ member }) => (member === "b" ? problem(503, "unavailable") : undefined);
+  world.script = ({ member }) => (member === "b" ? NO_LEADER : undefined);
   await world.during(2_500, world.service.connect());
 });
 
@@ -36,7 +36,7 @@ test("one foreign member costs no lock and gets no password, while the others ar
   await world.clock.advance(16_000);
   assert.ok(held.isValid());
   assert.deepEqual(world.events(), ["stray_endpoint", "disconnected"]);
-  assert.ok(world.received("renew").every((it) => it.member !== "c"));
+  assert.ok(world.received("authenticate").every((it) => it.member !== "c"));
 });
 
 test("a foreign cluster is followed only after many questions", async () => {
@@ -51,7 +51,7 @@ test("a foreign cluster is followed only after many questions", async () => {
 });
 
 test("a gap in the answers of a foreign cluster starts the evidence anew", () => {
-  const home = new Home(1, () => {});
+  const home = new Home({ endpoints: ["a"] }, () => {});
   home.name = "home";
   for (const ms of [0, 500, 1_000, 1_500, 9_000, 12_000, 15_000]) home.noteAnswer("a", "other", ms);
   assert.equal(home.name, "home");
@@ -61,16 +61,16 @@ test("a gap in the answers of a foreign cluster starts the evidence anew", () =>
 
 test("a replaced cluster ends all holds, is followed, and gets nothing of them", async () => {
   const world = await World.connected();
-  const held = await world.hold({ name: "job", once: "today" });
+  const held = await world.hold(onceOf());
   await world.clock.advance(1);
   for (const member of "abc") world.clusters.set(member, "restored");
   const recorded = world.service.record(held.hold, { result: "succeeded" }, Infinity);
   await assert.rejects(world.during(20_000, recorded), { code: "lost" });
   assert.equal(held.lease.cause, "the cluster has been replaced");
   assert.ok(world.events().includes("cluster_changed"));
-  const before = world.received("release").length;
+  const before = world.received("Finish", "leave").length;
   await world.service.release(held.hold);
-  assert.equal(world.received("release").length, before);
+  assert.equal(world.received("Finish", "leave").length, before);
   await world.hold();
 });
 
@@ -78,57 +78,64 @@ test("an old member without a leader keeps no holder working, but prevents follo
   const world = await World.connected();
   const held = await world.hold();
   world.clusters.set("b", "restored").set("c", "restored");
-  world.script = () => problem(503, "unavailable");
+  world.script = () => NO_LEADER;
   await world.clock.advance(3 * TTL_MS);
   assert.equal(held.lease.cause, "the cluster has been replaced");
   assert.ok(!world.events().includes("cluster_changed"));
 });
 
 function accepting(world: World, accepted: string): void {
-  world.script = ({ password }) =>
-    password === accepted ? undefined : problem(401, "unauthenticated");
+  world.script = ({ verb, password }) => {
+    if (verb === "authenticate") return password === accepted ? undefined : WRONG_PASSWORD;
+    return password && password !== accepted ? problem(16, "UNAUTHENTICATED") : undefined;
+  };
 }
 
 test("a password file may change before the cluster, and its tries slow down", async () => {
   const world = await World.connected();
-  const held = await world.hold({ name: "a", value: "leader" });
+  const held = await world.hold();
   accepting(world, "old");
   world.passwords.update("new");
   await world.clock.advance(2 * TTL_MS);
-  assert.ok(world.received("renew").filter((it) => it.password === "new").length <= 7);
-  accepting(world, "new");
+  assert.ok(world.received("authenticate").filter((it) => it.password === "new").length <= 7);
+  assert.deepEqual(world.received("attach"), []);
+  world.script = () => undefined;
   await world.clock.advance(2 * TTL_MS);
   assert.ok(held.isValid());
   assert.deepEqual(world.events(), ["password_file"]);
-  assert.ok(
-    world
-      .received("renew")
-      .slice(-10)
-      .every((it) => it.password === "new"),
+  assert.deepEqual(
+    world.received("attach").map((it) => it.password),
+    ["new"],
   );
 });
 
 test("a password file may lag behind the cluster for a TTL", async () => {
-  const world = await World.connected();
+  const world = await World.connected({ timeoutMs: 10 * TTL_MS });
   accepting(world, "new");
-  const early = world.acquire();
+  const early = world.service.get("k");
   await world.clock.advance(TTL_MS / 2);
   world.passwords.update("new");
-  await world.during(TTL_MS / 3, early.granted);
+  await world.during(TTL_MS / 2, early);
   accepting(world, "newer");
-  await assert.rejects(world.during(2 * TTL_MS, world.acquire().granted), {
+  await assert.rejects(world.during(2 * TTL_MS, world.service.get("k")), {
     code: "unauthenticated",
   });
 });
 
-test("a password that has never worked fails at once", async () => {
-  const world = new World();
-  accepting(world, "new");
-  await assert.rejects(world.during(0, world.service.connect()), { code: "unauthenticated" });
+test("a session keeps its locks with its old token while the login is refused", async () => {
+  const world = await World.connected();
+  const held = await world.hold();
+  world.script = ({ verb }) => (verb === "authenticate" ? WRONG_PASSWORD : undefined);
+  world.stream.write({ error: problem(16, "UNAUTHENTICATED").body });
+  await world.clock.advance(2 * TTL_MS);
+  assert.ok(held.isValid());
+  assert.deepEqual(
+    world.received("attach").map((it) => it.password),
+    ["old"],
+  );
 });
 
-test("a refused password names its file, but not the user", async () => {
-  const text = "the user or the password is wrong: send a user and its password, or a bearer token";
+test("a password that has never worked fails at once, and names its file but not the user", async () => {
   const refusal = "the cluster refuses the user or its password";
   for (const [login, message] of [
     [{ password: "old" }, refusal],
@@ -138,10 +145,32 @@ test("a refused password names its file, but not the user", async () => {
     ],
   ] as const) {
     const world = new World({ user: "app", ...login });
-    world.script = () => problem(401, "unauthenticated", text);
+    accepting(world, "new");
     const failure = { code: "unauthenticated", message };
     await assert.rejects(world.during(0, world.service.connect()), failure);
   }
+});
+
+test("members without the routes are named as too old, unless one has them", async () => {
+  const missing = json(404, { code: 5, message: "Not Found" });
+  const [old, mixed] = [new World(), new World()];
+  old.script = ({ verb }) => (verb === "open" ? missing : undefined);
+  const failure = { code: "unsupported", message: /0\.10\.0 or later/ };
+  await assert.rejects(old.during(1_000, old.service.connect()), failure);
+  mixed.script = ({ verb, member }) => (verb === "open" && member !== "c" ? missing : undefined);
+  await mixed.during(0, mixed.service.connect());
+});
+
+test("a client that starts during an outage serves its waiters afterwards", async () => {
+  const world = new World();
+  world.down.add("a").add("b").add("c");
+  const { granted } = world.acquire();
+  const failure = { code: "unavailable", message: /refused; check/ };
+  await assert.rejects(world.during(5_000, world.service.get("k")), failure);
+  await world.clock.advance(10 * TTL_MS);
+  world.down.clear();
+  await world.during(2_500, granted);
+  assert.deepEqual(world.events(), ["disconnected", "connected"]);
 });
 
 test("without any answer, the error names the variable of the endpoints", async () => {
@@ -160,14 +189,4 @@ test("a broken connection suggests TLS only if it is plain", async () => {
     world.resetting.add("a");
     await assert.rejects(world.during(5_000, world.service.connect()), { message });
   }
-});
-
-test("a write is repeated if its password has changed while the member had it", async () => {
-  const world = await World.connected();
-  const { hold } = await world.hold();
-  const refusal = problem(401, "unauthenticated", "etcdserver: invalid auth token");
-  world.script = ({ member }) => (member === "a" ? refusal : undefined);
-  await world.during(0, world.service.put("k", new Uint8Array(), hold));
-  const members = world.received("txn").map((it) => it.member);
-  assert.deepEqual([members, world.events()], [["a", "b"], []]);
 });

@@ -29,7 +29,9 @@ test("the storage is disabled when the last job ends, and serves the next", asyn
   }
 });
 
-test("a leader does not enable the storage", async (context) => {
+const skip = Number.parseInt(process.versions.node, 10) >= 24;
+
+test("before Node 24, a leader does not enable the storage", { skip }, async (context) => {
   const run = context.mock.method(AsyncLocalStorage.prototype, "run");
   await runUnder(holdOf("leader", false), nextTurn);
   assert.equal(run.mock.callCount(), 0);

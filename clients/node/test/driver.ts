@@ -1,14 +1,21 @@
 // The driver for tests/clients, whose README describes its commands and events.
 
+import { readFileSync } from "node:fs";
+import { syncBuiltinESMExports } from "node:module";
+import os from "node:os";
 import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+import threads from "node:worker_threads";
 import { deferred } from "../src/clock.js";
 import {
   type Attempt,
   type Client,
-  connect,
-  type Guard,
+  createClient,
   HoldfastError,
-  type Term,
+  type Holding,
+  type Shard,
+  type Snapshot,
+  type Values,
 } from "../src/index.js";
 import { onAbort } from "../src/stop.js";
 
@@ -19,10 +26,19 @@ interface Command {
   name: string;
   key: string;
   value: string;
+  expected: string | null;
+  changes: Values;
+  expect?: Values;
+  force?: boolean;
+  hex?: boolean;
+  quiet?: boolean;
   run: string;
   detail?: string;
   owner: string;
-  wants: [{ name: string; kind: string; limit?: number; weight?: number }];
+  member: string;
+  count: number;
+  seconds?: number;
+  wants: { name: string; kind: string; limit?: number; weight?: number }[];
   ttl?: number;
   grace?: number;
   timeout?: number;
@@ -35,55 +51,82 @@ interface Command {
   drain?: number;
   then?: string;
   linger?: boolean;
+  abort?: boolean;
   then_once?: string;
+  then_put?: string;
   fail?: boolean;
   fail_until?: number;
 }
 
 /** The suite runs on busy machines. */
-const TIMEOUT_SECONDS = 20;
+const TIMEOUT_SECONDS = 30;
 const SUSPENDED_SECONDS = Number(process.env.HOLDFAST_DRIVER_SUSPENDED ?? 0);
 
 const calls = new Map<string, Call>();
+/** The seconds by which the library's clock is ahead, in both threads. */
+const jumped: [number] & Float64Array = new Float64Array(new SharedArrayBuffer(8)) as never;
 let client: Client;
+
+const { uptime } = os;
+os.uptime = () => uptime() + jumped[0];
+threads.Worker = class extends threads.Worker {
+  constructor(_source: string | URL, options?: threads.WorkerOptions) {
+    const source = readFileSync(new URL("driven-worker.txt", import.meta.url), "utf8");
+    const defect = process.env.HOLDFAST_CLIENT_DEFECT;
+    super(source, { ...options, workerData: { ...options?.workerData, jumped, defect } });
+  }
+};
+syncBuiltinESMExports();
 
 const ms = (seconds?: number) => (seconds === undefined ? undefined : seconds * 1000);
 
+const now = () => Number(process.hrtime.bigint()) / 1e9 + SUSPENDED_SECONDS;
+
 function emit(id: string, event: string, fields: object = {}): void {
-  const at = Number(process.hrtime.bigint()) / 1e9 + SUSPENDED_SECONDS;
-  process.stdout.write(`${JSON.stringify({ id, event, at, ...fields })}\n`);
+  process.stdout.write(`${JSON.stringify({ id, event, at: now(), ...fields })}\n`);
 }
 
 class Call {
   readonly cancellation = new AbortController();
-  released = deferred<void>();
-  guard?: Guard;
+  /** Wakes each running work. */
+  readonly #wakers = new Set<() => void>();
+  /** A release that comes before the work is kept for it. */
+  #isReleased = false;
+  guard?: Holding;
 
   constructor(readonly command: Command) {}
 
-  work = async (guard: Guard & Partial<Attempt>): Promise<void> => {
-    const { id, linger, then, then_once, fail, fail_until = 0 } = this.command;
-    const { name, token, slot, floor, attempt = 0 } = guard;
+  release(): void {
+    this.#isReleased = this.#wakers.size === 0;
+    for (const wake of this.#wakers) wake();
+  }
+
+  work = async (guard: Holding & Partial<Attempt & Shard>): Promise<void> => {
+    const { id, linger, abort, detail, fail, fail_until = 0 } = this.command;
+    const { token, attempt = 0 } = guard;
+    const shard = this.command.do === "shards" ? { shard: guard.number } : {};
+    const places = [...guard.places].map(([name, { slot, floor }]) => ({ name, slot, floor }));
     this.guard = guard;
-    if (this.command.detail) guard.setDetail?.(this.command.detail);
-    emit(id, "granted", { token, places: [{ name, slot, floor }], run: guard.id, attempt });
+    if (detail) guard.setDetail?.(detail);
+    emit(id, "granted", { token, places, run: guard.id, attempt, ...shard });
     guard.asked.then((ask) => emit(id, "asked", ask));
-    const cancelled = deferred<void>();
+    const { promise, resolve } = deferred<void>();
+    this.#wakers.add(resolve);
     const forget = onAbort(guard.signal, () => {
-      emit(id, "cancelled");
-      if (!linger) cancelled.resolve();
+      if (abort) emit(id, "aborted");
+      emit(id, "cancelled", shard);
+      if (!linger) resolve();
     });
-    await Promise.race([this.released.promise, cancelled.promise]);
-    this.released = deferred();
+    if (!this.#isReleased) await promise;
+    this.#isReleased = false;
+    this.#wakers.delete(resolve);
     try {
-      if (then && !guard.signal.aborted) await client.lock(then, () => {});
-      if (then_once && !guard.signal.aborted) {
-        const failing = () => Promise.reject(new Error("the work has failed"));
-        await client.once(then_once, "1", { retryPauseMs: 600_000 }, failing);
-      }
+      if (!guard.signal.aborted) await this.#nest(guard);
     } finally {
       forget();
-      emit(id, "stopped", { token });
+      // The suite may act on this at once, so it is printed when the library has noted the end.
+      const at = now();
+      process.nextTick(emit, id, "stopped", { token, at, ...shard });
     }
     if (fail || attempt < fail_until) throw new Error("the work has failed");
   };
@@ -95,30 +138,56 @@ class Call {
     } catch (error) {
       const isCancelled = error === this.cancellation.signal.reason;
       const code = error instanceof HoldfastError && error.code !== "refused" && error.code;
-      const { message } = error as Error;
-      emit(id, "done", { error: isCancelled ? "cancelled" : code || "other", message });
+      const { message, holder } = error as Error & { holder?: object };
+      emit(id, "done", { error: isCancelled ? "cancelled" : code || "other", message, holder });
     }
   }
 
+  async #nest(guard: Holding): Promise<void> {
+    const { then, then_once, then_put } = this.command;
+    if (then_put) await guard.put(then_put, "v");
+    if (then) await client.lock(then, () => {});
+    const failing = () => Promise.reject(new Error("the work has failed"));
+    if (then_once) await client.once(then_once, "1", { retryPauseMs: 600_000 }, failing);
+  }
+
+  #text(bytes?: Buffer | null): string | null {
+    return bytes?.toString(this.command.hex ? "hex" : "utf8") ?? null;
+  }
+
+  #texts(values: ReadonlyMap<string, Buffer | null>): object | undefined {
+    if (this.command.quiet) return undefined;
+    return Object.fromEntries([...values].map(([key, value]) => [key, this.#text(value)]));
+  }
+
+  #report({ values, revision, stale }: Snapshot, more: object = {}): void {
+    const fields = { count: values.size, revision, stale, values: this.#texts(values), ...more };
+    emit(this.command.id, "update", fields);
+  }
+
   async #perform(command: Command): Promise<unknown> {
-    const { name, key, value } = command;
+    const { name, key, member, count } = command;
+    const value = command.hex && command.value ? Buffer.from(command.value, "hex") : command.value;
     const options = { signal: this.cancellation.signal, waitMs: ms(command.wait) };
-    const guard = calls.get(command.hold ?? "")?.guard as Term;
+    const guard = calls.get(command.hold ?? "")?.guard as Holding;
+    const keys = command.hold ? guard : client;
     switch (command.do) {
       case "connect":
-        client = await connect({
+        client = createClient({
           owner: command.owner,
           ttlMs: ms(command.ttl),
           graceMs: ms(command.grace),
           watchdogMs: ms(command.watchdog),
           timeoutMs: ms(command.timeout ?? TIMEOUT_SECONDS),
           onEvent: (event, text) => emit("log", event, { text }),
+          verbose: true,
         });
         return {};
       case "acquire": {
-        const [{ name, kind, limit, weight }] = command.wants;
-        const mode = kind === "read" ? "shared" : "exclusive";
-        return client.lock(name, { ...options, mode, limit, weight }, this.work);
+        const wants = command.wants.map(({ kind, ...want }) =>
+          kind === "read" ? ({ ...want, mode: "shared" } as const) : want,
+        );
+        return client.lock(wants, options, this.work);
       }
       case "once": {
         const attempts = command.unlimited ? Infinity : command.attempts;
@@ -127,20 +196,87 @@ class Call {
       }
       case "lead":
         return client.lead(name, { ...options, value }, this.work);
+      case "shards":
+        return client.shards(name, { ...options, member, count }, this.work);
+      case "group":
+        for await (const members of await client.group(name, { ...options, member })) {
+          emit(command.id, "members", { members });
+        }
+        return {};
+      case "observe":
+        for await (const it of client.observe(name, options)) {
+          emit(command.id, "leader", { value: this.#text(it?.bytes), token: it?.token ?? null });
+        }
+        return {};
+      case "watch":
+        for await (const update of client.watch(key, options)) {
+          this.#report(update, { changes: this.#texts(update.changes) });
+          if (command.seconds) await sleep(ms(command.seconds));
+          command.seconds = 0;
+        }
+        return {};
+      case "view": {
+        const view = await client.view(key, options);
+        const [first, began] = [view.snapshot().values, performance.now()];
+        const reads = Array.from({ length: count ?? 0 }, () => view.snapshot().values);
+        const copies = reads.filter((it) => it !== first).length;
+        emit(command.id, "loaded", { copies, seconds: (performance.now() - began) / 1000 });
+        for await (const snapshot of view) {
+          if (command.seconds) await sleep(ms(command.seconds));
+          this.#report(snapshot);
+        }
+        return {};
+      }
       case "leader":
         return (await client.leader(name)) ?? { value: null, token: null };
+      case "queue": {
+        const { holders, waiters } = await client.queue(name);
+        return { holders: holders.map((it) => it.owner), waiters: waiters.map((it) => it.owner) };
+      }
+      case "members":
+        return { result: await client.members(name) };
       case "valid":
         return { valid: !guard.signal.aborted };
       case "progress":
         return guard.progress();
       case "get":
-        return { value: (await (guard ?? client).get(key))?.toString() ?? null };
+        return { value: this.#text(await keys.get(key)) };
       case "put":
-        return guard.put(key, value);
+        return keys.put(key, value);
       case "delete":
-        return { result: await guard.delete(key) };
+        return { result: await keys.delete(key) };
+      case "transact":
+        return { result: await keys.transact(command.changes, { expect: command.expect }) };
+      case "compare_and_swap":
+        return { result: await keys.compareAndSwap(key, command.expected, value) };
+      case "list": {
+        const values = await client.list(key);
+        return { count: values.size, values: this.#texts(values) };
+      }
+      case "delete_prefix":
+        return { result: await client.deletePrefix(key, { force: command.force }) };
+      case "publish":
+        return client.publish(key, value);
       case "proclaim":
         return guard.proclaim(value);
+      case "downgrade":
+        return guard.downgrade();
+      case "wait_released":
+        return guard.released();
+      case "status":
+        return { result: client.status().connected };
+      case "set_endpoints":
+        return client.setEndpoints(command.value);
+      case "set_login":
+        return client.setLogin(name, command.value);
+      case "chdir":
+        return process.chdir(name);
+      case "jump":
+        jumped[0] += command.seconds ?? 0;
+        return {};
+      case "block":
+        Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms(command.seconds));
+        return {};
       case "close":
         return client.close({ drainMs: ms(command.drain) });
       default:
@@ -151,7 +287,7 @@ class Call {
 
 for await (const line of createInterface({ input: process.stdin })) {
   const command: Command = JSON.parse(line);
-  if (command.do === "release") calls.get(command.id)?.released.resolve();
+  if (command.do === "release") calls.get(command.id)?.release();
   else if (command.do === "cancel") calls.get(command.id)?.cancellation.abort();
   else {
     const call = new Call(command);

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { beforeEach, test } from "node:test";
-import { problem, TTL_MS, World } from "./world.js";
+import { NO_LEADER, TTL_MS, World } from "./world.js";
 
 const MEMBERS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
 const MINUTE_MS = 60_000;
@@ -16,7 +16,7 @@ beforeEach(() => {
   };
 });
 
-const memberOf = (world: World) => world.received("renew").at(-1)?.member as string;
+const memberOf = (world: World) => world.received("ping").at(-1)?.member as string;
 
 async function settled(endpoints = MEMBERS.join(), listedOrder = false) {
   const world = new World({ endpoints, listedOrder });
@@ -59,11 +59,11 @@ test("a client with the listed order, or behind proxies, stays where it is", asy
   }
 });
 
-test("writes stay with the member that serves them, while the renewals return", async () => {
+test("writes stay with the member that serves them, while the session returns", async () => {
   const { world, held, first } = await settled();
   const write = async () => {
-    await world.during(1_000, world.service.put("k", new Uint8Array(), held.hold));
-    return world.received("txn").at(-1)?.member;
+    await world.during(1_000, world.service.put("k", "", held.hold));
+    return world.received("put").at(-1)?.member;
   };
   assert.equal(await write(), first);
   world.down.add(first);
@@ -104,14 +104,13 @@ const FAULTS: Record<string, [mostAttempts: number, (world: World, member: strin
   leaderless: [
     60,
     (world, member) => {
-      world.script = (it) => (it.member === member ? problem(503, "unavailable") : undefined);
+      world.script = (it) => (it.member === member ? NO_LEADER : undefined);
     },
   ],
   flapping: [
     9,
     (world, member) => {
-      world.script = (it) =>
-        it.member === member && it.body.handles?.length ? problem(503, "unavailable") : undefined;
+      world.script = (it) => (it.member === member && it.verb === "attach" ? NO_LEADER : undefined);
     },
   ],
 };
@@ -150,7 +149,7 @@ test("clients that find a member at the same moment do not renew in step", async
     const { world, first } = await settled(undefined, true);
     await restart(world, first);
     await world.clock.advance(TTL_MS);
-    seconds.add(Math.floor((world.received("renew").at(-1)?.at ?? 0) / 1_000));
+    seconds.add(Math.floor((world.received("ping").at(-1)?.at ?? 0) / 1_000));
   }
   assert.ok(seconds.size >= 7, `${seconds.size} different seconds`);
 });

@@ -4,17 +4,26 @@ import { LockLost } from "../src/errors.js";
 import { Hold, type Parts } from "../src/hold.js";
 import { Cause, Lease } from "../src/lease.js";
 import type { Terms } from "../src/messages.js";
-import { TestClock, VALID_MS } from "./world.js";
+import { termsOf } from "../src/terms.js";
+import { onceOf, TestClock, VALID_MS } from "./world.js";
 
-function granted(terms: Terms = { name: "a" }) {
+function granted(terms: Terms = termsOf("a", {})) {
   const [clock, lease] = [new TestClock(), new Lease()];
-  lease.begin(clock.now(), clock.now() + VALID_MS);
+  lease.begin(clock.now() + VALID_MS);
   const partings: unknown[] = [];
   const finish = async (_method: string, _hold: number, parting: unknown) => partings.push(parting);
   const bridge = { finish } as unknown as Parts["bridge"];
-  const grant = { token: 5, slot: 0, floor: 5 };
+  const grant = { token: 5, places: new Map(), memory: lease.memory };
   const onLoss = (cause: string) => new LockLost(cause);
-  const hold = new Hold({ bridge, clock, lease, grant, onLoss, number: 1, terms });
+  const hold = new Hold({
+    bridge,
+    clock,
+    grant,
+    onLoss,
+    handle: 1,
+    terms,
+    hasLeftAll: () => false,
+  });
   return { clock, lease, hold, partings };
 }
 
@@ -90,10 +99,26 @@ test("a release names only a loss by the client's own clock", async () => {
 });
 
 test("a grant that no work has received is no loss, and no attempt", async () => {
-  for (const once of ["today", undefined]) {
-    const { clock, hold, partings } = granted({ name: "a", once });
+  for (const terms of [onceOf(), termsOf("a", {})]) {
+    const { clock, hold, partings } = granted(terms);
     clock.time += VALID_MS;
     await hold.discard();
-    assert.deepEqual(partings, [once && { unused: true }]);
+    assert.deepEqual(partings, [terms.once && { unused: true }]);
   }
+});
+
+test("a blocked loop finds the cluster's first reason for a loss", () => {
+  const { lease, hold } = granted();
+  lease.end(Cause.Gone, "taken by änn: stuck");
+  lease.end(Cause.Replaced, "later");
+  assert.match(hold.signal.reason.message, /taken away: taken by änn: stuck$/);
+});
+
+test("the watchdog is seen without the worker, and late progress does not undo it", async () => {
+  const { clock, lease, hold, partings } = granted();
+  lease.watch(clock.now(), 1_000);
+  clock.time += 1_000;
+  hold.progress();
+  await assert.rejects(hold.release(), /no progress/);
+  assert.deepEqual(partings, [{ lost: "watchdog" }]);
 });

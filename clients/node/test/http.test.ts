@@ -19,14 +19,14 @@ async function connected(context: TestContext, serve: (stream: ServerHttp2Stream
   server.on("stream", (stream) => serve(stream.on("error", () => {}).resume()));
   await once(server.listen(0, "127.0.0.1"), "listening");
   const endpoint = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  const connection = dialer([endpoint], () => assert.fail("it needs no TLS")).dial(endpoint);
+  const connection = dialer(() => assert.fail("it needs no TLS")).dial(endpoint);
   const stop = new Stop();
   context.after(() => {
     stop.abort();
     connection.retire();
     server.close();
   });
-  return { connection, send: () => connection.send({ path: "/", body: {} }, stop) };
+  return { connection, stop, send: () => connection.send({ path: "/", body: {} }, stop) };
 }
 
 test("more requests can be open than a proxy allows streams", PATIENCE, async (context) => {
@@ -52,6 +52,7 @@ test("only a refused stream is certainly not processed", PATIENCE, async (contex
       stream.end('{"half":');
     },
     (stream) => stream.session?.destroy(),
+    (stream) => stream.session?.goaway(constants.NGHTTP2_REFUSED_STREAM, stream.id),
   ];
   for (const [index, fault] of faults.entries()) {
     const { send } = await connected(context, fault);
@@ -72,3 +73,25 @@ test("a retired connection serves its open request, and then closes", PATIENCE, 
   assert.equal((await response).body.message, "late");
   await closed;
 });
+
+test(
+  "lines may span chunks, and closing them frees their connection",
+  PATIENCE,
+  async (context) => {
+    const arrived = deferred<ServerHttp2Stream>();
+    const { connection, stop } = await connected(context, (stream) => {
+      stream.respond(JSON_HEAD);
+      stream.write(Buffer.from('{"message":"one"}\n{"message":"ü').subarray(0, -1));
+      arrived.resolve(stream);
+    });
+    const { lines } = await connection.send({ path: "/", isStream: true }, stop);
+    const stream = await arrived.promise;
+    const closed = new Promise((resolve) => stream.session?.on("close", resolve));
+    connection.retire();
+    assert.deepEqual(await lines?.next(), { message: "one" });
+    stream.write(Buffer.from('ü"}\n{"unread":1}\n').subarray(1));
+    assert.deepEqual(await lines?.next(), { message: "ü" });
+    lines?.close();
+    await closed;
+  },
+);

@@ -1,25 +1,26 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { callSite } from "../src/context.js";
-import { LongWait } from "../src/long-wait.js";
-import { TestClock } from "./world.js";
+import { refuseReentry, warnOfLongWait } from "../src/long-wait.js";
+import { type Holder, SHARED } from "../src/messages.js";
+import type { LockOptions } from "../src/options.js";
+import { termsOf } from "../src/terms.js";
+import { silence, TestClock } from "./world.js";
 
-function waiting(waitMs = Infinity) {
-  const [clock, lines] = [new TestClock(), [] as string[]];
-  const outer = [
-    { name: "a", isWorking: true },
-    { name: "released", isWorking: false },
-  ];
-  const log = (event: string, text: string) => lines.push(`${event}: ${text}`);
-  const wait = new LongWait(clock, log, { terms: { name: "b" }, waitMs }, outer, () => "here");
-  return { clock, lines, wait };
+function own(name: string, limit = 1, isWorking = true) {
+  return { name, isWorking, places: new Map([[name, { slot: 0, floor: 1, weight: 1, limit }]]) };
 }
 
-test("a long wait names the latest holder, the caller's locks and its place, once", async () => {
-  const { clock, lines, wait } = waiting();
-  wait.noteHolder({ owner: "earlier", token: 7 });
-  await clock.advance(29_999);
-  wait.noteHolder({ owner: "web:7", token: 42 });
+function waiting(explain: () => Promise<Holder | undefined> = silence, waitMs = Infinity) {
+  const [clock, lines] = [new TestClock(), [] as string[]];
+  const waiter = { outer: [own("a"), own("released", 1, false)], site: () => "here", explain };
+  const log = (event: string, text: string) => lines.push(`${event}: ${text}`);
+  const end = warnOfLongWait(clock, log, { terms: termsOf("b", {}), waitMs }, waiter);
+  return { clock, lines, end };
+}
+
+test("a long wait names the holder, the caller's locks and its place, once", async () => {
+  const { clock, lines } = waiting(async () => ({ owner: "web:7", token: 42 }));
   await clock.advance(600_000);
   assert.deepEqual(lines, [
     'waiting: still waiting for lock "b" after 30 s; it is held by web:7 (token 42); ' +
@@ -34,11 +35,32 @@ test("without an answer the holder is unknown", async () => {
 });
 
 test("a wait that has ended, or that ends at that moment, is silent", async () => {
-  const [ended, limited] = [waiting(), waiting(30_000)];
-  ended.wait.end();
+  const [ended, limited] = [waiting(), waiting(silence, 30_000)];
+  await ended.clock.advance(29_000);
+  ended.end();
   for (const { clock, lines } of [ended, limited]) {
     await clock.advance(60_000);
     assert.deepEqual(lines, []);
+  }
+});
+
+test("a request fails only if the caller's own holds exclude it, and their work continues", async () => {
+  const cases: [ReturnType<typeof own>[], LockOptions, endsSoon: boolean, fails: boolean][] = [
+    [[own("a")], {}, false, true],
+    [[own("a")], {}, true, false],
+    [[own("b")], {}, false, false],
+    [[own("a", SHARED)], {}, false, true],
+    [[own("a", SHARED)], { mode: "shared" }, false, false],
+    [[own("a", 2)], { limit: 2 }, false, false],
+    [[own("a", 2), own("a", 2)], { limit: 2 }, false, true],
+  ];
+  for (const [index, [outer, options, endsSoon, fails]] of cases.entries()) {
+    const [clock, errors] = [new TestClock(), [] as Error[]];
+    refuseReentry(clock, termsOf(["c", "a"], options), outer, (it) => errors.push(it));
+    await clock.advance(1_000);
+    for (const hold of outer) hold.isWorking = !endsSoon;
+    await clock.advance(60_000);
+    assert.equal(errors.length, Number(fails), `case ${index}`);
   }
 });
 

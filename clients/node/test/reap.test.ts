@@ -4,7 +4,7 @@ import { closeSync, mkdtempSync, openSync, rmSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { test } from "node:test";
-import { TTL_MS, World } from "./world.js";
+import { World } from "./world.js";
 
 const skip = process.platform !== "linux";
 
@@ -17,10 +17,7 @@ test("a grant does not wait for its note while Node's thread pool is full", { sk
   try {
     const world = new World({}, { HOLDFAST_REAP: folder });
     await world.service.connect();
-    const call = world.acquire();
-    await world.during(1_000, call.granted);
-    await world.clock.advance(2 * TTL_MS);
-    assert.ok(call.isValid());
+    assert.ok("token" in (await world.during(1_000, world.acquire().granted)));
   } finally {
     const writer = openSync(pipe, "r+");
     for (const reader of readers) await (await reader).close();

@@ -1,15 +1,21 @@
 // The worker's logic before scripted members, on a clock that only the test moves.
 
 import { setImmediate as settle } from "node:timers/promises";
+import { Changes } from "../src/changes.js";
 import { type Clock, pauseUntil } from "../src/clock.js";
 import { Lease } from "../src/lease.js";
-import type { Notice, Service, Terms } from "../src/messages.js";
+import type { Grant, Notice, Service, Terms } from "../src/messages.js";
+import type { SessionResponse } from "../src/proto.js";
 import { type Options, resolveSettings } from "../src/settings.js";
 import { type Stop, unlessAborted } from "../src/stop.js";
+import { termsOf } from "../src/terms.js";
+import type { Command } from "../src/worker/channel.js";
 import { Passwords } from "../src/worker/passwords.js";
 import { createService } from "../src/worker/service.js";
 import {
+  type Body,
   type Connection,
+  type Lines,
   type Names,
   NotSent,
   type Request,
@@ -49,22 +55,69 @@ export class TestClock implements Clock {
 
 export interface Received {
   member: string;
+  /** The last part of the path, or the kind of a probe, a Listen or a command of the session. */
   verb: string;
-  body: Record<string, unknown> & { handles?: string[] };
+  body: Record<string, unknown>;
+  headers: NonNullable<Request["headers"]>;
+  /** That of a login, or the one from which the token came. */
   password?: string;
   at: number;
 }
 
-/** Returning nothing leaves the request to the usual answer. */
+/** Returning nothing leaves the request to the usual answer. An error for a command ends its stream. */
 export type Script = (request: Received) => Response | Promise<Response | undefined> | undefined;
 
-export function json(status: number, body: object, headers: object = {}): Response {
+export function json(status: number, body: Body, headers: object = {}): Response {
   return { status, body, headers: { "content-type": "application/json", ...headers } };
 }
 
 export const silence = (): Promise<never> => new Promise(() => {});
-export const problem = (status: number, error: string, message = error): Response =>
-  json(status, { error, message });
+export const problem = (code: number, reason?: string, message = reason): Response =>
+  json(400, { code, reason, message });
+export const NO_LEADER = problem(14, "NO_LEADER");
+export const NO_SPACE = problem(8, "NO_SPACE");
+export const WRONG_PASSWORD = problem(3, undefined, "invalid user ID or password");
+
+export const onceOf = (name = "job"): Terms => ({
+  ...termsOf(name, {}),
+  once: { id: "today", attempts: 3, retentionSeconds: 0 },
+});
+
+export class Stream implements Lines {
+  bytes = 0;
+  isClosed = false;
+  /** How many commands it has received. */
+  offset = 0;
+  readonly #lines: Body[] = [];
+  readonly #changes: Changes;
+
+  constructor(
+    readonly member: string,
+    clock: Clock,
+  ) {
+    this.#changes = new Changes(clock);
+  }
+
+  write(line: Body): void {
+    this.#lines.push(line);
+    this.bytes++;
+    this.#changes.notify();
+  }
+
+  respond(...responses: SessionResponse[]): void {
+    this.write({ result: { responses } });
+  }
+
+  async next(): Promise<Body | undefined> {
+    await this.#changes.until(() => this.isClosed || this.#lines.length > 0);
+    return this.isClosed ? undefined : this.#lines.shift();
+  }
+
+  close(): void {
+    this.isClosed = true;
+    this.#changes.notify();
+  }
+}
 
 export class World {
   readonly clock = new TestClock();
@@ -86,9 +139,19 @@ export class World {
   readonly names = new Map<string, string[]>();
   /** When a name was looked up without a new connection. */
   readonly lookedUpAt: number[] = [];
+  /** The locks that another client holds. */
+  readonly busy = new Set<string>();
+  /** The latest stream of the session, and of each Follow. */
+  stream = new Stream("", this.clock);
+  readonly follows: Stream[] = [];
   script: Script = () => undefined;
   readonly #received: Received[] = [];
   #lastHold = 0;
+  /** The session: its TTL, its epoch, and the latest response for each request. */
+  #ttlSeconds = 0;
+  #epoch = 0;
+  readonly #entries = new Map<number, SessionResponse>();
+  readonly #channels: Stream[] = [];
 
   constructor(options: Options = {}, variables: Record<string, string> = {}) {
     const all = { endpoints: "a,b,c", listedOrder: true, ...options };
@@ -97,7 +160,8 @@ export class World {
     this.passwords = new Passwords("old", TTL_MS, (event, text) => {
       notify({ kind: "event", event, text });
     });
-    const login = { user: "app", passwords: this.passwords };
+    const login = { user: "app", passwords: this.passwords, label: settings.login?.file?.label };
+    const load = async () => login;
     const addressesOf = (endpoint: string) => {
       const { hostname } = new URL(endpoint);
       return this.names.get(hostname) ?? [hostname];
@@ -118,7 +182,7 @@ export class World {
       const all = resolve(endpoint);
       return this.#dial(address ?? (all[this.dialed.length % all.length] as string));
     };
-    this.service = createService(settings, { clock: this.clock, dial, names, login, notify });
+    this.service = createService(settings, { clock: this.clock, dial, names, login, load, notify });
   }
 
   static async connected(options?: Options): Promise<World> {
@@ -135,27 +199,19 @@ export class World {
     throw new Error(`the call has not ended within ${ms} ms`);
   }
 
-  acquire(terms: Terms = { name: "a" }, waitMs = Infinity, fullStoreMs = 0) {
-    const [hold, lease] = [++this.#lastHold, new Lease()];
-    const granted = this.service.acquire({
-      hold,
-      terms,
-      waitMs,
-      fullStoreMs,
-      memory: lease.memory,
-    });
-    return { hold, lease, granted, isValid: () => this.clock.now() < lease.stopAt };
+  acquire(what: string | Terms = "a", waitMs = Infinity, fullStoreMs = 0) {
+    const [hold, terms] = [++this.#lastHold, typeof what === "string" ? termsOf(what, {}) : what];
+    return { hold, granted: this.service.acquire({ hold, terms, waitMs, fullStoreMs }) };
   }
 
-  async hold(terms?: Terms) {
-    const call = this.acquire(terms);
-    await this.during(0, call.granted);
-    return call;
+  async hold(what?: string | Terms) {
+    const { hold, granted } = this.acquire(what);
+    const lease = new Lease(((await this.during(0, granted)) as Grant).memory);
+    return { hold, lease, isValid: () => this.clock.now() < lease.stopAt };
   }
 
-  /** The requests with this last part of the path. The empty renewal of `connect` is left out. */
-  received(verb: string): Received[] {
-    return this.#received.filter((it) => it.verb === verb && it.body.handles?.length !== 0);
+  received(...verbs: string[]): Received[] {
+    return this.#received.filter((it) => verbs.includes(it.verb));
   }
 
   events(): string[] {
@@ -167,6 +223,10 @@ export class World {
     const connection = {
       isOpen: true,
       address: member,
+      ready: async () => {
+        this.#expectUp(member);
+        if (this.silent.has(member)) await silence();
+      },
       retire: () => {
         connection.isOpen = false;
       },
@@ -175,31 +235,116 @@ export class World {
     return connection;
   }
 
-  async #serve(member: string, { path, body = {}, headers = {} }: Request): Promise<Response> {
-    if (this.down.has(member)) throw new NotSent("the connection is refused");
+  #expectUp(member: string): void {
+    if (!this.down.has(member)) return;
+    if (this.stream.member === member) this.stream.close();
+    throw new NotSent("the connection is refused");
+  }
+
+  async #serve(member: string, { path, body: sent, headers = {} }: Request): Promise<Response> {
+    this.#expectUp(member);
     if (this.resetting.has(member)) throw new Error("read ECONNRESET");
-    const login = headers.authorization && atob(headers.authorization.replace("Basic ", ""));
+    const body: Received["body"] = { ...sent };
     const isQuestion = headers["holdfast-cluster"] === "?";
-    const verb = isQuestion ? "question" : (path.split("/").at(-1) as string);
-    const password = login?.replace("app:", "");
-    const request: Received = { member, verb, body: { ...body }, password, at: this.clock.now() };
+    const kind = ["probe", "open", "attach"].find(
+      (it) => body[it] || (it === "probe" && body.count_only),
+    );
+    const verb = isQuestion ? "question" : (kind ?? (path.split("/").at(-1) as string));
+    const password = (body.password ?? headers.authorization) as string | undefined;
+    const request: Received = { member, verb, body, headers, password, at: this.clock.now() };
     this.#received.push(request);
     if (this.silent.has(member)) return silence();
     const delayMs = this.delaysMs.get(member);
     if (delayMs) await pauseUntil(this.clock, this.clock.now() + delayMs);
     const cluster = this.clusters.get(member) ?? "home";
-    if (headers["holdfast-cluster"] !== cluster)
+    if (headers["holdfast-cluster"] !== cluster) {
+      if (verb === "Send" && this.stream.member === member) this.stream.close();
       return json(503, {}, { "holdfast-cluster": cluster });
-    return (await this.script(request)) ?? usualAnswer(request);
+    }
+    return (verb !== "Send" && (await this.script(request))) || this.#answer(request);
   }
-}
 
-export function grantOf(handle: unknown): object {
-  return { handle, token: 5, slot: 0, floor: 5, ttl_seconds: 30, valid_seconds: 28.5, asked: null };
-}
+  #answer(request: Received): Response {
+    const { verb, body, member, password } = request;
+    if (verb === "open" || verb === "attach") return this.#listen(request);
+    if (verb === "Send") return this.#send(request);
+    if (verb === "Follow") {
+      const lines = new Stream(member, this.clock);
+      this.follows.push(lines);
+      return { ...json(200, {}), lines };
+    }
+    const answers: Record<string, Body> = {
+      authenticate: { token: password },
+      OpenWriter: { lease: "9", ttl_seconds: "600" },
+      Begin: body.token ? { verdict: "WORK", attempt: 1 } : {},
+    };
+    return json(200, answers[verb] ?? {}, { "grpc-metadata-holdfast-fence-checked": "1" });
+  }
 
-function usualAnswer({ verb, body }: Received): Response {
-  if (verb === "acquire") return json(200, grantOf(body.name));
-  if (verb === "renew") return json(200, { holds: body.handles?.map(grantOf) });
-  return json(200, {}, { "grpc-metadata-holdfast-fence-checked": "1" });
+  #listen({ member, body, headers }: Received): Response {
+    const { open, attach } = body as { open?: { ttl_seconds: number }; attach?: { epoch: number } };
+    if (attach && attach.epoch <= this.#epoch) return problem(9, "SUPERSEDED");
+    if (open) {
+      const isDefault = "grpc-metadata-holdfast-default-ttl" in headers;
+      this.#ttlSeconds = isDefault ? TTL_MS / 1000 : open.ttl_seconds;
+      this.#entries.clear();
+    }
+    this.#epoch = attach?.epoch ?? 1;
+    this.stream = new Stream(member, this.clock);
+    const attached = { lease: "7", ttl_seconds: `${this.#ttlSeconds}` };
+    const responses = [...this.#entries.values(), { attached }];
+    this.stream.write({
+      result: { channel: `${this.#channels.push(this.stream) - 1}`, responses },
+    });
+    return { ...json(200, {}), lines: this.stream };
+  }
+
+  #send(request: Received): Response {
+    const {
+      channel,
+      offset = 0,
+      commands = [],
+      explain = [],
+    } = request.body as {
+      channel: string;
+      offset?: number;
+      commands?: Command[];
+      explain?: number[];
+    };
+    const stream = this.#channels[Number(channel)];
+    if (stream !== this.stream || stream.isClosed) return problem(9, "SUPERSEDED");
+    for (const command of commands.slice(stream.offset - offset)) {
+      stream.offset++;
+      const [verb, body] = Object.entries(command)[0] as [string, Received["body"]];
+      void this.#perform(stream, command, { ...request, member: stream.member, verb, body });
+    }
+    const holder = { owner: "rival", token: "1" };
+    return json(200, { obstacles: explain.map((id) => ({ id: `${id}`, holder })) });
+  }
+
+  async #perform(
+    stream: Stream,
+    { enter, leave, ping }: Command,
+    request: Received,
+  ): Promise<void> {
+    this.#received.push(request);
+    const refusal = await this.script(request);
+    const id = `${request.body.id}`;
+    if (refusal && enter && refusal.body.reason === "NO_SPACE") {
+      stream.respond({ refused: { id, command: "ENTER", ...refusal.body } });
+    } else if (refusal) stream.write({ error: refusal.body });
+    else if (enter) {
+      const places = enter.wants as { name: string }[];
+      const isBusy = places.some((it) => this.busy.has(atob(it.name)));
+      const response = isBusy
+        ? { queued: { id } }
+        : { granted: { id, token: `${enter.id + 4}`, places } };
+      if (isBusy && enter.only_if_free) return stream.respond({ busy: { id } });
+      this.#entries.set(enter.id, response);
+      stream.respond(response);
+    } else if (leave) {
+      this.#entries.delete(leave.id);
+      stream.respond({ left: { id } });
+    } else stream.respond(ping ? { renewed: { ping_id: id } } : { closed: {} });
+  }
 }

@@ -1,6 +1,6 @@
-// Returns the renewals to the client's preferred member. Without that, a few restarts would gather
-// all clients on one member, whose failure then costs locks. Other calls do not return, because a
-// member that stalls now and then would leave the outcome of their writes unknown.
+// Returns the session to the client's preferred member. Without that, a few restarts would gather
+// all clients on one member, whose failure then costs locks. Other calls stay with a member
+// that answers.
 //
 // The preferred member is the first of the shuffled endpoints, or one of a name's addresses. Fewer
 // than three may be proxies, which choose the member themselves.
@@ -10,9 +10,9 @@ import { isIP } from "node:net";
 import { Stop } from "../stop.js";
 import { Addresses } from "./addresses.js";
 import type { Caller } from "./caller.js";
-import type { Link, Network } from "./lane.js";
+import { type Link, linkOf, type Network } from "./lane.js";
 import { LEAST_DIRECT_ADDRESSES, promptAnswer, timed } from "./timing.js";
-import { clusterOf, GREETING, QUESTION } from "./wire.js";
+import { clusterOf, QUESTION } from "./wire.js";
 
 /** The pause doubles with each attempt that is not refused, for a member that is slow or flaps. */
 const PAUSE_MS = { least: 5_000, most: 300_000 };
@@ -32,24 +32,24 @@ export class Failback {
 
   constructor(
     private readonly network: Network,
-    private readonly caller: Pick<Caller, "send">,
+    private readonly caller: Pick<Caller, "probe">,
   ) {
     this.#addresses = new Addresses(network, network.settings.endpoints[0] as string);
   }
 
-  /** The lane has a new link. */
+  /** The session has a new link. */
   noteMove(): void {
     this.#movedAt = this.network.clock.now();
     this.#schedule();
   }
 
   /**
-   * Call it when `present` has served a request, so that the holds have most time. If an attempt is
+   * Call it when `present` has confirmed a renewal in `tookMs`, so that the holds have most time. If an attempt is
    * due, it returns a link on which the preferred member has promptly served one too.
    */
-  async attempt(present: Link): Promise<Link | undefined> {
+  async attempt(present: Link, tookMs: number): Promise<Link | undefined> {
     const { clock, settings } = this.network;
-    const isCalm = present.tookMs <= promptAnswer(settings.ttlMs);
+    const isCalm = tookMs <= promptAnswer(settings.ttlMs);
     if (settings.isListed || this.#isRunning || !isCalm || clock.now() < this.#dueAt) return;
     this.#isRunning = true;
     try {
@@ -65,7 +65,7 @@ export class Failback {
 
   /** Returns nothing if `present` leads there, or if no member is preferred. */
   async #dialPreferred(present: Link): Promise<Link | undefined> {
-    const { dial, settings } = this.network;
+    const { clock, dial, settings, stalls } = this.network;
     const endpoint = settings.endpoints[0] as string;
     let address: string | undefined;
     if (settings.endpoints.length < LEAST_DIRECT_ADDRESSES) {
@@ -77,8 +77,8 @@ export class Failback {
         this.#rank(one) < this.#rank(other) ? one : other,
       );
       if (address === used) return;
-    } else if (endpoint === present.endpoint) return;
-    return { endpoint, connection: dial(endpoint, address), tookMs: 0 };
+    } else if (endpoint === present.endpoint || stalls.isAvoided(endpoint, clock.now())) return;
+    return linkOf(endpoint, dial(endpoint, address));
   }
 
   async #serves(link: Link): Promise<boolean> {
@@ -89,9 +89,8 @@ export class Failback {
     // A member that is away needs no report, because the present one serves.
     const name = await link.connection.send(QUESTION, over).then(clusterOf, () => undefined);
     const sentAt = clock.now();
-    const verdict = name === home.name ? await this.caller.send(link, GREETING, over) : undefined;
+    const isServed = name === home.name && (await this.caller.probe(link, over));
     cancelTimer();
-    const isServed = verdict?.kind === "answer";
     if (isServed || over.aborted) this.#pauseMs = Math.min(2 * this.#pauseMs, PAUSE_MS.most);
     return isServed && clock.now() - sentAt <= promptAnswer(settings.ttlMs);
   }

@@ -9,16 +9,18 @@ import { readFile, stat } from "node:fs/promises";
 import { buffer } from "node:stream/consumers";
 import { createSecureContext, type SecureContext } from "node:tls";
 import { getSystemErrorMap } from "node:util";
-import { workerClock as clock, isDoneBy, pauseUntil } from "../clock.js";
+import { workerClock as clock, isDoneBy } from "../clock.js";
 import { InvalidArgument, messageOf } from "../errors.js";
 import type { Log } from "../messages.js";
 import type { File, Settings } from "../settings.js";
-import type { Login } from "./caller.js";
-import { MAX_FILE_BYTES, Passwords, parsePassword } from "./passwords.js";
+import type { Credentials } from "./login.js";
+import { MAX_FILE_BYTES, PASSWORD_INTERVAL_MS, Passwords, parsePassword } from "./passwords.js";
 
 /** How long a new connection waits for a newer value than the last one. */
 const REFRESH_MS = 100;
-const PASSWORD_INTERVAL_MS = 2_000;
+/** The same for a login, and when a read is reported. A busy machine alone does not take so long. */
+const PASSWORD_WAIT_MS = 500;
+const HANG_MS = 5_000;
 /** These name open descriptors, whose numbers may later belong to other files. */
 const DESCRIPTORS = /^\/(dev\/stdin|dev\/fd\/|proc\/)/;
 
@@ -64,34 +66,51 @@ async function readPem({ path, label }: File): Promise<string> {
   }
 }
 
-/** Returns the login, which follows its file for as long as the worker lives. */
-export async function loadLogin({ login, ttlMs }: Settings, log: Log): Promise<Login | undefined> {
+/** Returns the login, which follows its file for as long as the settings name that. */
+export async function loadLogin(settings: Settings, log: Log): Promise<Credentials | undefined> {
+  const { login, ttlMs } = settings;
   if (!login) return undefined;
   const { user, password = "", file } = login;
   if (!file) return { user, passwords: new Passwords(password, 0, log) };
   try {
     const isLasting = (await stat(file.path)).isFile() && !DESCRIPTORS.test(file.path);
     const passwords = new Passwords(await readPassword(file), ttlMs, log);
-    if (isLasting) void follow(file, passwords, log);
-    return { user, passwords };
+    const isUsed = () => settings.login?.file !== undefined;
+    const refresh = isLasting ? follow(file, passwords, log, isUsed) : undefined;
+    return { user, passwords, label: file.label, refresh };
   } catch (error) {
     throw new InvalidArgument(`the password file ${file.label}: ${faultOf(error)}`);
   }
 }
 
-async function follow(file: File, passwords: Passwords, log: Log): Promise<never> {
+/** Reads the file regularly. Returns a function that reads it now, but waits only briefly. */
+function follow(file: File, passwords: Passwords, log: Log, isUsed: () => boolean) {
   let reported: string | undefined;
-  for (;;) {
-    await pauseUntil(clock, clock.now() + PASSWORD_INTERVAL_MS);
+  let reading: Promise<void> | undefined;
+  function report(fault: string): void {
+    const text = `the last password stays in use, because ${file.label} is faulty: ${fault}`;
+    if (text !== reported) log("password_file", text);
+    reported = text;
+  }
+  async function read(): Promise<void> {
+    const cancelTimer = clock.at(clock.now() + HANG_MS, () => report("reading it hangs"));
     try {
       passwords.update(await readPassword(file));
       reported = undefined;
     } catch (error) {
-      const text = `the last password stays in use, because ${file.label} is faulty: ${faultOf(error)}`;
-      if (text !== reported) log("password_file", text);
-      reported = text;
+      report(faultOf(error));
     }
+    cancelTimer();
+    reading = undefined;
   }
+  async function refresh(): Promise<void> {
+    reading ??= read();
+    await isDoneBy(clock, clock.now() + PASSWORD_WAIT_MS, reading);
+  }
+  const repeat = (): unknown =>
+    clock.at(clock.now() + PASSWORD_INTERVAL_MS, () => isUsed() && refresh().then(repeat));
+  repeat();
+  return refresh;
 }
 
 async function readPassword({ path }: File): Promise<string> {

@@ -19,16 +19,18 @@ interface Sighting {
 }
 
 export class Home {
-  /** Each request carries it. It is set by `connect`. */
+  /** Each request carries it. It is empty until the census has found the cluster. */
   name = "";
   /** Ends all holds. */
   onReplaced = (): void => {};
+  /** The client has followed the other cluster. */
+  onChanged = (): void => {};
   readonly #sightings = new Map<string, Sighting>();
   readonly #reported = new Map<string, string>();
   #seenAt = -Infinity;
 
   constructor(
-    private readonly addresses: number,
+    private readonly settings: { endpoints: readonly string[] },
     private readonly log: Log,
   ) {}
 
@@ -39,7 +41,7 @@ export class Home {
 
   /** The longest pause before the next question. */
   get maxPauseMs(): number {
-    return this.#sightings.size > this.addresses / 2 ? INQUIRY_PAUSE_MS : Infinity;
+    return this.#sightings.size > this.settings.endpoints.length / 2 ? INQUIRY_PAUSE_MS : Infinity;
   }
 
   /** Logs a foreign member, once for each address. */
@@ -67,7 +69,7 @@ export class Home {
     const counts = (it: Sighting) =>
       it.name === name && it.answers >= EVIDENCE_ANSWERS && it.latest - it.since >= EVIDENCE_MS;
     const witnesses = [...this.#sightings.values()].filter(counts);
-    if (witnesses.length <= this.addresses / 2) return;
+    if (witnesses.length <= this.settings.endpoints.length / 2) return;
     this.onReplaced();
     if (witnesses.some((it) => it.since <= this.#seenAt)) {
       // A member of the old cluster still answers. Only evidence that is newer may outvote it.
@@ -77,5 +79,6 @@ export class Home {
     this.log("cluster_changed", `the cluster ${name} has replaced ${this.name}`);
     this.name = name;
     this.#sightings.clear();
+    this.onChanged();
   }
 }

@@ -7,12 +7,14 @@ import { connect as connectPlain, isIP, type LookupFunction, type Socket } from 
 import { connect as connectTls, type SecureContext } from "node:tls";
 import { deferred } from "../clock.js";
 import { messageOf } from "../errors.js";
-import { type Stop, unlessAborted } from "../stop.js";
+import { onAbort, Stop, unlessAborted } from "../stop.js";
 import { Name } from "./name.js";
 import {
   type Body,
   type Connection,
   type Dial,
+  isJson,
+  type Lines,
   type Names,
   NotSent,
   type Request,
@@ -21,9 +23,12 @@ import {
 
 /** The kernel's own retransmissions are too far apart. */
 const TCP_CONNECT_MS = 2_000;
-/** nginx allows 128 on a connection, and each waiter keeps one open. */
+/** nginx allows 128 on a connection, and each watch keeps one open. */
 const MAX_STREAMS = 100;
 const MAX_RESPONSE_BYTES = 64 << 20;
+/** Node refuses new streams while more megabytes than this wait to be sent. */
+const MAX_SESSION_MB = 1024;
+const NEWLINE = 0x0a;
 const MAX_SHOWN_CHARS = 200;
 const UNTRUSTED = /^(UNABLE_TO_(GET|VERIFY)|SELF_SIGNED|DEPTH_ZERO_SELF_SIGNED)/;
 
@@ -34,12 +39,13 @@ interface Host {
   open(signal: AbortSignal, address?: string): Promise<Socket>;
 }
 
-export function dialer(
-  endpoints: string[],
-  trust: () => Promise<SecureContext>,
-): { dial: Dial; names: Names } {
-  const hosts = new Map(endpoints.map((it) => [it, hostOf(it, trust)]));
-  const host = (endpoint: string) => hosts.get(endpoint) as Host;
+export function dialer(trust: () => Promise<SecureContext>): { dial: Dial; names: Names } {
+  const hosts = new Map<string, Host>();
+  function host(endpoint: string): Host {
+    const known = hosts.get(endpoint) ?? hostOf(endpoint, trust);
+    hosts.set(endpoint, known);
+    return known;
+  }
   const known = (endpoint: string) => host(endpoint).name.known.map((it) => it.address);
   async function lookUp(endpoint: string): Promise<string[]> {
     // A connection to that name reports the failure.
@@ -112,39 +118,59 @@ class Pool implements Connection {
     return this.#sessions[0]?.address;
   }
 
+  get unansweredBytes(): number {
+    return this.#sessions.reduce((sum, it) => sum + it.unansweredBytes, 0);
+  }
+
+  get receivedBytes(): number {
+    return this.#sessions.reduce((sum, it) => sum + it.receivedBytes, 0);
+  }
+
   get isOpen(): boolean {
     return !this.#isRetired && this.#sessions.every((it) => it.isOpen);
   }
 
   async send(request: Request, signal: Stop): Promise<Response> {
     if (!this.isOpen) throw new NotSent("the connection is closed");
-    let session = this.#sessions.find((it) => it.streams < MAX_STREAMS);
-    if (!session) {
-      session = new Session(this.endpoint, this.open);
-      this.#sessions.push(session);
-    }
+    const session = this.#withRoom();
     session.streams++;
-    try {
-      return await session.send(request, signal);
-    } finally {
+    return session.send(request, signal, () => {
       session.streams--;
       if (this.#isRetired) this.retire();
-    }
+    });
+  }
+
+  async ready(): Promise<unknown> {
+    if (!this.isOpen) throw new NotSent("the connection is closed");
+    return this.#withRoom().ready;
   }
 
   retire(): void {
     this.#isRetired = true;
     for (const session of this.#sessions) if (session.streams === 0) session.destroy();
   }
+
+  #withRoom(): Session {
+    const free = this.#sessions.find((it) => it.streams < MAX_STREAMS);
+    if (free) return free;
+    const session = new Session(this.endpoint, this.open);
+    this.#sessions.push(session);
+    return session;
+  }
 }
 
 class Session {
   streams = 0;
+  receivedBytes = 0;
+  unansweredBytes = 0;
   isOpen = true;
   address?: string;
   readonly #destroyed = new AbortController();
   readonly #session: Promise<ClientHttp2Session>;
+  /** The kernel accepts a connection even for a member that hangs, so this waits for its settings. */
+  readonly ready: Promise<unknown>;
   #socket?: Socket;
+  #goaway?: { code: number; lastStream: number };
 
   constructor(endpoint: string, open: Open) {
     const close = () => {
@@ -153,14 +179,28 @@ class Session {
     this.#session = open(this.#destroyed.signal).then((socket) => {
       this.#socket = socket;
       this.address = socket.remoteAddress;
-      const session = connect(endpoint, { createConnection: () => socket });
+      const session = connect(endpoint, {
+        createConnection: () => socket,
+        maxSessionMemory: MAX_SESSION_MB,
+      });
+      session.on("goaway", (code, lastStream) => {
+        this.#goaway = { code, lastStream };
+      });
       // The streams receive the error too.
       return session.on("error", close).on("goaway", close).on("close", close);
     });
-    this.#session.catch(close);
+    this.ready = this.#session.then((session) => {
+      const { promise, resolve, reject } = deferred<unknown>();
+      session.once("remoteSettings", resolve).once("error", reject);
+      session.once("close", () => reject(new Error("the connection has broken")));
+      return promise;
+    });
+    this.ready.catch(close);
   }
 
-  async send({ path, body, headers }: Request, signal: Stop): Promise<Response> {
+  /** `onEnd` is called once, when the request has ended or its lines are closed. */
+  async send(request: Request, signal: Stop, onEnd: () => void): Promise<Response> {
+    const { path, body, headers, isStream = false } = request;
     const text = body && JSON.stringify(body);
     const head = { ":method": "POST", ":path": path, "content-type": "application/json" };
     let stream: ClientHttp2Stream;
@@ -169,11 +209,34 @@ class Session {
       signal.throwIfAborted();
       stream = session.request({ ...head, ...headers });
     } catch (error) {
+      onEnd();
       throw new NotSent(messageOf(error));
     }
-    const response = read(stream);
+    const ended = new Stop();
+    onAbort(ended, () => {
+      stream.close(constants.NGHTTP2_CANCEL);
+      // A stream with unread data would stay open.
+      stream.destroy();
+      onEnd();
+    });
+    const reading = read(stream, isStream ? ended : undefined, this);
     stream.end(text);
-    return unlessAborted(response, signal).finally(() => stream.close(constants.NGHTTP2_CANCEL));
+    this.unansweredBytes += text?.length ?? 0;
+    let response: Response | undefined;
+    try {
+      response = await unlessAborted(reading, signal);
+      return response;
+    } finally {
+      this.unansweredBytes -= text?.length ?? 0;
+      if (!response?.lines) ended.abort();
+    }
+  }
+
+  /** Whether HTTP/2 promises that `stream` was not processed. */
+  hasRefused({ id = 0, rstCode }: ClientHttp2Stream): boolean {
+    if (this.#goaway && id > this.#goaway.lastStream) return true;
+    // Node gives all streams the code of a GOAWAY, which says nothing about them.
+    return rstCode === constants.NGHTTP2_REFUSED_STREAM && rstCode !== this.#goaway?.code;
   }
 
   /** A graceful close would wait for a member that hangs. */
@@ -183,27 +246,37 @@ class Session {
   }
 }
 
-function read(stream: ClientHttp2Stream): Promise<Response> {
+/** With `ended`, a success is a stream of lines, and closing those aborts that. */
+function read(
+  stream: ClientHttp2Stream,
+  ended: Stop | undefined,
+  session: Session,
+): Promise<Response> {
   const { promise, resolve, reject } = deferred<Response>();
   const chunks: Buffer[] = [];
-  let bytes = 0;
+  let [bytes, hasResponse] = [0, false];
   const fail = (error: Error) => {
-    const isRefused = stream.rstCode === constants.NGHTTP2_REFUSED_STREAM;
-    reject(isRefused ? new NotSent(error.message) : error);
+    reject(!hasResponse && session.hasRefused(stream) ? new NotSent(error.message) : error);
   };
   stream.on("error", fail);
   const onClose = () => fail(new Error("the connection has broken"));
   stream.on("close", onClose);
-  stream.on("data", (chunk: Buffer) => {
-    bytes += chunk.length;
-    if (bytes <= MAX_RESPONSE_BYTES) chunks.push(chunk);
-    else reject(new Error(`the response exceeds ${MAX_RESPONSE_BYTES} bytes`));
-  });
   stream.on("response", (headers) => {
+    hasResponse = true;
+    if (ended && headers[":status"] === 200 && isJson(headers)) {
+      resolve({ status: 200, headers, body: {}, lines: linesOf(stream, ended, session) });
+      return;
+    }
+    stream.on("data", (chunk: Buffer) => {
+      bytes += chunk.length;
+      if (headers[":status"] === 200) session.receivedBytes += chunk.length;
+      if (bytes <= MAX_RESPONSE_BYTES) chunks.push(chunk);
+      else reject(new Error(`the response exceeds ${MAX_RESPONSE_BYTES} bytes`));
+    });
     stream.on("end", () => {
       stream.off("close", onClose);
       try {
-        const body = parse(Buffer.concat(chunks).toString(), headers["content-type"]);
+        const body = parse(Buffer.concat(chunks).toString(), headers);
         resolve({ status: headers[":status"] ?? 0, headers, body });
       } catch (error) {
         reject(new Error(`the response is incomplete: ${messageOf(error)}`));
@@ -213,7 +286,34 @@ function read(stream: ClientHttp2Stream): Promise<Response> {
   return promise;
 }
 
-function parse(text: string, type = ""): Body {
-  if (type.startsWith("application/json")) return { ...JSON.parse(text) };
+/** It reads only on demand, so what a slow reader has not asked for stays with the member. */
+function linesOf(stream: ClientHttp2Stream, ended: Stop, session: Session): Lines {
+  async function* split(): AsyncGenerator<Body, undefined> {
+    let [parts, lineBytes] = [[] as Buffer[], 0];
+    for await (let chunk of stream as AsyncIterable<Buffer>) {
+      lines.bytes += chunk.length;
+      session.receivedBytes += chunk.length;
+      for (let end = chunk.indexOf(NEWLINE); end >= 0; end = chunk.indexOf(NEWLINE)) {
+        const line = Buffer.concat([...parts, chunk.subarray(0, end)]).toString();
+        [parts, lineBytes, chunk] = [[], 0, chunk.subarray(end + 1)];
+        if (line.trim()) yield { ...JSON.parse(line) };
+      }
+      parts.push(chunk);
+      lineBytes += chunk.length;
+      if (lineBytes > MAX_RESPONSE_BYTES)
+        throw new Error(`a line exceeds ${MAX_RESPONSE_BYTES} bytes`);
+    }
+  }
+  const all = split();
+  const lines = {
+    bytes: 0,
+    next: async () => (await all.next()).value,
+    close: () => ended.abort(),
+  };
+  return lines;
+}
+
+function parse(text: string, headers: Response["headers"]): Body {
+  if (isJson(headers)) return { ...JSON.parse(text) };
   return { message: text.slice(0, MAX_SHOWN_CHARS).trim() || undefined };
 }

@@ -1,299 +1,177 @@
-// Waits for locks, records the results of `once`, and gives places up.
+// Waits for locks, watches their work, and gives them up.
 
-import { randomUUID } from "node:crypto";
-import { type Clock, isDoneBy, pauseUntil } from "../clock.js";
-import {
-  Busy,
-  Closed,
-  Exhausted,
-  HoldfastError,
-  InvalidArgument,
-  LockLost,
-  messageOf,
-  PermissionDenied,
-  Unauthenticated,
-  Unavailable,
-} from "../errors.js";
-import { Cause, Lease } from "../lease.js";
-import type { Grant, Log, Notice, Outcome, Parting, Terms, Wish } from "../messages.js";
+import { type Clock, isDoneBy } from "../clock.js";
+import { LockLost, Unavailable } from "../errors.js";
+import { Cause } from "../lease.js";
+import type { Claim, Grant, Holder, Log, Parting, Wish } from "../messages.js";
+import type { Obstacle } from "../proto.js";
 import type { Settings } from "../settings.js";
-import { onAbort, Stop } from "../stop.js";
-import type { Answer, Call, Caller } from "./caller.js";
-import type { Home } from "./home.js";
-import { forgetForReap, noteForReap } from "./reap.js";
-import { type Place, type Renewer, stopTime } from "./renewer.js";
-import { backoff, timed } from "./timing.js";
-import { type Granted, type Request, StoreFull } from "./wire.js";
+import type { Stop } from "../stop.js";
+import { decodeKey } from "../text.js";
+import type { Caller } from "./caller.js";
+import { Losses } from "./losses.js";
+import { busyError, holderOf, type Requests, Ticket } from "./requests.js";
 
-/** A wait consists of polls, so that a member that hangs is noticed. */
-const MAX_POLL_MS = 10_000;
-/** A lease outlives its TTL by the time without a leader, so a release is repeated for longer. */
-const RELEASE_TTLS = 2;
-/** The part of a TTL that a member counts in `valid_seconds`. */
-const TRUSTED = 0.95;
-/** An outage delays a cancelled wait by no more than this, or the timeout. */
-const MAX_WITHDRAWAL_MS = 5_000;
-/** The application can fill the pool in which Node writes files, and the grant ages meanwhile. */
-const MAX_NOTE_MS = 100;
-const LEFT_BEHIND = "a lock or a queue entry is left to its TTL";
+/** A failover takes less. An outage delays a release or the end of a wait by no more than this. */
+export const FAILOVER_MS = 3_000;
+/** The holder is read this long before a wait ends, but not in its first half. */
+const LEAD_MS = 1_000;
 
 export interface Tools {
-  settings: Pick<Settings, "ttlMs" | "graceMs" | "timeoutMs" | "owner" | "reapFolder">;
+  settings: Settings;
   clock: Clock;
-  home: Home;
   caller: Caller;
-  renewer: Renewer;
+  requests: Requests;
   log: Log;
-  notify(notice: Notice): void;
-}
-
-/** What ends one wait. */
-interface Limits {
-  waitUntil: number;
-  fullStoreMs: number;
-  signal: Stop;
 }
 
 export class Locks {
+  readonly losses: Losses;
   readonly #tools: Tools;
-  readonly #waits = new Map<number, Stop>();
-  readonly #places = new Map<number, Place>();
-  /** The releases and cancellations that are not over. Each has a time limit. */
-  readonly #background = new Set<Promise<void>>();
-  readonly #closing = new Stop();
-  #closePatienceMs = 0;
+  /** From the wait until the cluster has confirmed the release. */
+  readonly #tickets = new Map<number, Ticket>();
+  /** The holds that the application has not released, each with the end of its watchdog. */
+  readonly #working = new Map<Ticket, () => void>();
 
   constructor(tools: Tools) {
     this.#tools = tools;
-    tools.home.onReplaced = () => {
-      for (const place of this.#places.values()) tools.renewer.end(place, Cause.Replaced);
+    this.losses = new Losses(tools);
+  }
+
+  /** Returns a granted ticket. After any failure, the request leaves its queues. */
+  async take({ hold, terms, waitMs }: Wish, waitUntil: number, signal: Stop): Promise<Ticket> {
+    const { clock, requests, settings } = this.#tools;
+    const { session } = requests;
+    const ticket = new Ticket(hold, terms, waitMs === 0, clock);
+    this.#tickets.set(hold, ticket);
+    requests.enter(ticket);
+    const isAnswered = () => ticket.token > 0 || ticket.error !== undefined;
+    const limit = (time: number) => (time < Infinity ? time : undefined);
+    let obstacle: Obstacle | undefined;
+    const explain = async () => {
+      obstacle = (await this.#explain(ticket)) ?? obstacle;
     };
-  }
-
-  async acquire(wish: Wish): Promise<Grant | { done: number }> {
-    const { clock, log, settings } = this.#tools;
-    const stop = new Stop();
-    this.#waits.set(wish.hold, stop);
-    const waitUntil = clock.now() + wish.waitMs;
-    const limits = { waitUntil, fullStoreMs: wish.fullStoreMs ?? 0, signal: stop };
-    const terms = { ...wish.terms, ttl_seconds: settings.ttlMs / 1000, owner: settings.owner };
-    try {
-      for (;;) {
-        const body = { ...terms, request_id: randomUUID() };
-        const answer = await this.#queue(wish.hold, body, limits);
-        if (!answer) continue;
-        if (settings.reapFolder && answer.status === 200) {
-          const noted = noteForReap(settings.reapFolder, (answer.body as Granted).handle, log);
-          await isDoneBy(clock, clock.now() + MAX_NOTE_MS, noted);
-        }
-        return this.#conclude(wish, answer);
-      }
-    } finally {
-      this.#waits.delete(wish.hold);
+    await ticket.changes.until(
+      isAnswered,
+      limit(waitUntil - Math.min(LEAD_MS, waitMs / 2)),
+      signal,
+    );
+    if (!signal.aborted) void explain();
+    await ticket.changes.until(isAnswered, limit(waitUntil), signal);
+    // Only the cluster can say that a lock is busy, so a failover may prolong the wait.
+    const isBusy = () => ticket.isQueued && !session.trouble;
+    const endAt = limit(
+      waitUntil + Math.min(settings.timeoutMs, ticket.isTry ? Infinity : FAILOVER_MS),
+    );
+    await ticket.changes.until(() => isAnswered() || isBusy(), endAt, signal);
+    if (ticket.token > 0 && !signal.aborted) {
+      await session.noted;
+      return ticket;
     }
+    const wasBusy = !signal.aborted && isBusy();
+    // After a short wait, the answer may still come before that to the Leave.
+    if (wasBusy && !obstacle) void explain();
+    const leaving = this.leave(ticket);
+    // A process often exits after a cancellation, and the worker ends with it.
+    if (wasBusy || signal.aborted) await this.#briefly(leaving);
+    signal.throwIfAborted();
+    throw ticket.error ?? (wasBusy ? busyError(ticket, obstacle) : session.timeoutError());
   }
 
-  cancel(hold: number): void {
-    this.#waits.get(hold)?.abort(new HoldfastError("the wait is cancelled"));
+  /** Passes a granted ticket to the application, whose work begins. */
+  handOver(ticket: Ticket, attempt?: number): Grant {
+    const { token, held, asked, lease } = ticket;
+    lease.watch(this.#tools.clock.now(), this.#tools.settings.watchdogMs);
+    this.#watch(ticket);
+    const places = new Map(
+      held.map(({ name, slot = 0, floor, weight = 0, limit = 0 }) => [
+        decodeKey(name),
+        { slot, floor: Number(floor), weight, limit },
+      ]),
+    );
+    return { token, places, attempt, asked, memory: lease.memory };
+  }
+
+  async explain(hold: number): Promise<Holder | undefined> {
+    const ticket = this.#tickets.get(hold);
+    return ticket && holderOf(await this.#explain(ticket));
+  }
+
+  /** The hold with this number, unless the application has released it. */
+  find(hold: number): Ticket | undefined {
+    const ticket = this.#tickets.get(hold);
+    return ticket && this.#working.has(ticket) ? ticket : undefined;
   }
 
   /** @throws {LockLost} if the hold is released, or has ended for another cause than the clock. */
-  place(hold: number): Place {
-    const place = this.#places.get(hold);
-    if (!place) throw new LockLost("the lock is released");
-    const { terms, lease } = place;
-    if (lease.isEnded) throw new LockLost(`lost the lock ${terms.name}: ${lease.cause}`);
-    return place;
+  held(hold: number): Ticket {
+    const ticket = this.find(hold);
+    if (!ticket) throw new LockLost("the lock is released");
+    const { lease } = ticket;
+    if (lease.isEnded) throw new LockLost(`lost the lock ${ticket.names}: ${lease.cause}`);
+    return ticket;
   }
 
-  /** Records the result of `once`. The lock is renewed meanwhile. */
-  async record(hold: number, outcome: Outcome, offerMs: number): Promise<void> {
-    const { clock, renewer } = this.#tools;
-    const place = this.place(hold);
-    renewer.stopWatchdog(place);
-    const stop = new Stop();
-    let cancelTimer = () => {};
-    const forget = onAbort(this.#closing, () => {
-      const giveUp = () => stop.abort(new Closed("the client is closed"));
-      cancelTimer = clock.at(clock.now() + this.#closePatienceMs, giveUp);
-    });
-    try {
-      const { status } = await this.#offer(place, outcome, clock.now() + offerMs, stop);
-      if (status !== 200 || !outcome.keep_lock) this.#forget(place);
-      if (status !== 200) throw new LockLost("the lock was lost before the record");
-    } finally {
-      forget();
-      cancelTimer();
-    }
+  async relax(hold: number, claim: Claim): Promise<void> {
+    const { clock, requests, settings } = this.#tools;
+    const ticket = this.held(hold);
+    const relaxation = requests.relax(ticket, claim);
+    const endAt = clock.now() + settings.timeoutMs;
+    const isDone = await ticket.changes.until(() => relaxation.isDone, endAt);
+    if (!isDone)
+      throw new Unavailable("no member has responded in time: treat the hold as relaxed");
+    if (relaxation.error) throw relaxation.error;
   }
 
-  async release(hold: number, parting?: Parting): Promise<void> {
+  /** The work of `ticket` has ended, so it reports no more progress. */
+  stopWatchdog(ticket: Ticket): void {
+    this.#working.get(ticket)?.();
+    ticket.lease.watch(0, Infinity);
+  }
+
+  release(ticket: Ticket, lost?: Parting["lost"]): Promise<boolean> {
+    this.stopWatchdog(ticket);
+    this.#working.delete(ticket);
+    return this.#briefly(this.leave(ticket, lost));
+  }
+
+  async released(hold: number): Promise<void> {
     const { clock, settings } = this.#tools;
-    const place = this.#places.get(hold);
-    if (!place) return;
-    this.#forget(place);
-    const request = () => releaseOf(place, parting);
-    const leaving = this.#leave(request, place.cluster, place.ttlMs);
-    await isDoneBy(clock, clock.now() + settings.timeoutMs, leaving);
+    const ticket = this.#tickets.get(hold);
+    const endAt = clock.now() + settings.timeoutMs;
+    if (!ticket || (await ticket.changes.until(() => ticket.hasLeft, endAt))) return;
+    throw new Unavailable("no member has confirmed the release yet; the client keeps trying");
   }
 
-  beginClose(patienceMs: number): void {
-    for (const hold of this.#waits.keys()) this.cancel(hold);
-    this.#tools.caller.lane.restart();
-    this.#closePatienceMs = patienceMs;
-    this.#closing.abort();
+  /** Resolves when the cluster has confirmed it. */
+  async leave(ticket: Ticket, lost?: Parting["lost"]): Promise<void> {
+    this.#tools.requests.leave(ticket);
+    await ticket.changes.until(() => ticket.hasLeft);
+    if (lost) this.losses.add(ticket, lost);
+    // `once` uses its number again when it queues again.
+    const isLatest = this.#tickets.get(ticket.hold) === ticket;
+    if (isLatest && !this.#working.has(ticket)) this.#tickets.delete(ticket.hold);
   }
 
-  async drain(patienceMs: number): Promise<void> {
-    const { clock, caller } = this.#tools;
-    const isDone = await isDoneBy(clock, clock.now() + patienceMs, Promise.all(this.#background));
-    const cause = caller.lane.failure?.text ?? "no member responds";
-    if (!isDone) throw new Unavailable(`${LEFT_BEHIND}: ${cause}`);
+  async #explain({ id, isQueued }: Ticket): Promise<Obstacle | undefined> {
+    return isQueued ? this.#tools.requests.session.channel?.explain(id) : undefined;
   }
 
-  /** Also repeats after refusals such as a full store, which an operator can cure. */
-  async #offer(place: Place, outcome: Outcome, endAt: number, signal: Stop): Promise<Answer> {
-    const { clock, caller } = this.#tools;
-    const request = () => releaseOf(place, outcome);
-    const began = clock.now();
-    for (;;) {
-      try {
-        return await caller.call({ request, endAt, signal, cluster: place.cluster });
-      } catch (error) {
-        const retryAt = clock.now() + backoff(clock.now() - began, Infinity, place.ttlMs);
-        const isFinal = error instanceof InvalidArgument || error instanceof LockLost;
-        if (isFinal || signal.aborted || retryAt >= endAt) throw error;
-        await pauseUntil(clock, retryAt, signal);
-      }
-    }
+  #briefly(leaving: Promise<unknown>): Promise<boolean> {
+    const { clock, settings } = this.#tools;
+    return isDoneBy(clock, clock.now() + Math.min(settings.timeoutMs, FAILOVER_MS), leaving);
   }
 
-  /** Polls with one place. Returns the final answer, or nothing if the caller must queue again. */
-  async #queue(hold: number, body: Terms, limits: Limits): Promise<Answer | undefined> {
-    const { clock, home, notify, settings } = this.#tools;
-    const { waitUntil, signal } = limits;
-    const pollMs = Math.min(settings.ttlMs / 3, MAX_POLL_MS);
-    const endAt = waitUntil + settings.timeoutMs;
-    let [wasSent, isLast] = [false, false];
-    const request = () => {
-      const leftMs = Math.max(waitUntil - clock.now(), 0);
-      const waitMs = Math.min(leftMs, pollMs);
-      [wasSent, isLast] = [true, leftMs <= pollMs];
-      const times = { wait_seconds: waitMs / 1000, keep_place_seconds: isLast ? 0 : pollMs / 1000 };
-      return { path: "/v1/locks/acquire", body: { ...body, ...times }, waitMs };
-    };
-    const withdraw = async () => {
-      if (!wasSent) return;
-      const parting = body.once === undefined ? undefined : { unused: true };
-      const cancel = () => ({ path: "/v1/locks/cancel", body: { ...body, ...parting } });
-      const leaving = this.#leave(cancel, home.name, settings.ttlMs);
-      const patienceMs = Math.min(settings.timeoutMs, MAX_WITHDRAWAL_MS);
-      // A process often exits after a cancellation, and the worker ends with it.
-      if (signal.aborted) await isDoneBy(clock, clock.now() + patienceMs, leaving);
-    };
-    try {
-      for (;;) {
-        const answer = await this.#poll(body.name, { request, endAt, signal }, limits);
-        if (answer.status === 200) {
-          this.#logCrash(body, answer.body as Granted);
-          if (this.#isFresh(answer)) return answer;
-        } else if (answer.body.error !== "busy" || isLast) return answer;
-        else if (answer.body.asked) break;
-        else notify({ kind: "busy", hold, holder: answer.body.holder ?? undefined });
-      }
-    } catch (error) {
-      // These would refuse the withdrawal too.
-      const refusals = [InvalidArgument, PermissionDenied, Unauthenticated];
-      if (!refusals.some((it) => error instanceof it)) await withdraw();
-      throw error;
-    }
-    await withdraw();
-    return undefined;
+  /** Work without progress may never return, so its lock is released after a further TTL. */
+  #watch(ticket: Ticket): void {
+    const { clock, requests, settings } = this.#tools;
+    const firesAt = ticket.lease.stuckAt;
+    let cancelTimer = () => {};
+    if (clock.now() >= firesAt) {
+      if (ticket.lease.ownCause === "watchdog") requests.end(ticket, Cause.Watchdog);
+      const giveUp = () => this.leave(ticket, ticket.lease.ownCause);
+      cancelTimer = clock.at(clock.now() + settings.ttlMs, giveUp);
+    } else if (firesAt < Infinity) cancelTimer = clock.at(firesAt, () => this.#watch(ticket));
+    this.#working.set(ticket, cancelTimer);
   }
-
-  /** Makes one poll, and repeats it while a full store refuses it. */
-  async #poll(name: string, call: Call, { waitUntil, fullStoreMs }: Limits): Promise<Answer> {
-    const { clock, caller, log, settings } = this.#tools;
-    let fullSince: number | undefined;
-    for (;;) {
-      try {
-        return await caller.call(call);
-      } catch (error) {
-        const now = clock.now();
-        const isNews = fullSince === undefined;
-        fullSince ??= now;
-        const givesUpAt = Math.min(fullSince + fullStoreMs, waitUntil);
-        if (!(error instanceof StoreFull) || now >= givesUpAt) throw error;
-        if (isNews) log("refused", `${name} waits for free space in the store: ${error.message}`);
-        const retryAt = now + backoff(now - fullSince, Infinity, settings.ttlMs);
-        await pauseUntil(clock, Math.min(retryAt, givesUpAt), call.signal);
-      }
-    }
-  }
-
-  #logCrash({ name, once }: Terms, { crashed }: Granted): void {
-    if (!crashed) return;
-    const text =
-      `attempt ${crashed.attempt} of ${name} for ${once} by ${crashed.owner} has recorded no ` +
-      "result, so it is repeated; it may have crashed, lost its lock, or ended its process";
-    this.#tools.log("crashed", text);
-  }
-
-  /** A delayed grant would stop its work at once. Asking again renews it. */
-  #isFresh(answer: Answer): boolean {
-    const { clock, home, settings } = this.#tools;
-    const grant = answer.body as Granted;
-    const leftMs = stopTime(grant, answer.sentAt, settings.graceMs) - clock.now();
-    return answer.cluster === home.name && leftMs >= timed(grant.ttl_seconds * 1000) / 4;
-  }
-
-  #conclude({ hold, terms, memory }: Wish, answer: Answer): Grant | { done: number } {
-    const { clock, renewer, settings } = this.#tools;
-    const { error, message = "", attempt = 0, holder } = answer.body;
-    if (error === "done") return { done: attempt };
-    if (error === "exhausted") throw new Exhausted(message);
-    if (error === "busy") {
-      const cause = holder ? `: ${holder.owner} holds it with token ${holder.token}` : "";
-      throw new Busy(`the lock ${terms.name} is busy${cause}`);
-    }
-    if (answer.status === 410)
-      throw new LockLost(`the wait for ${terms.name} has ended: ${message}`);
-    if (answer.status !== 200) throw new InvalidArgument(message);
-
-    const grant = answer.body as Granted;
-    const { handle, token, slot, floor } = grant;
-    const ttlMs = grant.ttl_seconds * 1000;
-    const lease = new Lease(memory);
-    lease.begin(clock.now(), stopTime(grant, answer.sentAt, settings.graceMs));
-    const { cluster } = answer;
-    const place = { hold, terms, handle, token, cluster, ttlMs, lease };
-    this.#places.set(hold, place);
-    renewer.add(place, answer.sentAt + grant.valid_seconds * 1000 - TRUSTED * ttlMs);
-    return { token, slot, floor, attempt: grant.attempt, asked: grant.asked ?? undefined };
-  }
-
-  #forget(place: Place): void {
-    this.#tools.renewer.remove(place);
-    this.#places.delete(place.hold);
-    const { reapFolder } = this.#tools.settings;
-    if (reapFolder) void forgetForReap(reapFolder, place.handle);
-  }
-
-  /** Repeats a request that ends a place, in the background. It never rejects. */
-  #leave(request: () => Request, cluster: string, ttlMs: number): Promise<void> {
-    const { clock, caller, log } = this.#tools;
-    const endAt = clock.now() + RELEASE_TTLS * ttlMs;
-    const leaving: Promise<void> = caller
-      .call({ request, endAt, cluster })
-      .then(undefined, (error) => {
-        if (!(error instanceof LockLost)) log("unreleased", `${LEFT_BEHIND}: ${messageOf(error)}`);
-      })
-      .then(() => void this.#background.delete(leaving));
-    this.#background.add(leaving);
-    return leaving;
-  }
-}
-
-function releaseOf({ handle }: Place, end?: Outcome | Parting): Request {
-  return { path: "/v1/locks/release", body: { handle, ...end } };
 }

@@ -3,7 +3,7 @@
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
 import { adoptAuthorities } from "../authorities.js";
 import { workerClock as clock } from "../clock.js";
-import { HoldfastError, messageOf } from "../errors.js";
+import { Busy, HoldfastError, messageOf } from "../errors.js";
 import type { Call, Log, Report, Service } from "../messages.js";
 import type { Settings } from "../settings.js";
 import { lastKnown, loadLogin, loadTrust } from "./files.js";
@@ -18,8 +18,16 @@ async function start(settings: Settings): Promise<Service> {
   adoptAuthorities(settings.authorities);
   const trust = lastKnown(() => loadTrust(settings));
   if (settings.endpoints.some((it) => it.startsWith("https:"))) await trust();
-  const login = await loadLogin(settings, log);
-  return createService(settings, { clock, ...dialer(settings.endpoints, trust), login, notify });
+  const load = (it: Settings) => loadLogin(it, log);
+  const login = await load(settings);
+  const service = createService(settings, { clock, ...dialer(trust), login, load, notify });
+  return {
+    ...service,
+    configure(next) {
+      if (!settings.authorities) adoptAuthorities(next.authorities);
+      return service.configure(next);
+    },
+  };
 }
 
 let service: Promise<Service> | undefined;
@@ -31,6 +39,7 @@ port.on("message", async ({ id, method, parameters }: Call) => {
     notify({ kind: "result", id, value });
   } catch (error) {
     const { code } = error instanceof HoldfastError ? error : new HoldfastError();
-    notify({ kind: "error", id, code, message: messageOf(error) });
+    const holder = error instanceof Busy ? error.holder : undefined;
+    notify({ kind: "error", id, code, message: messageOf(error), holder });
   }
 });

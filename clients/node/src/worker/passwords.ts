@@ -3,6 +3,8 @@
 import type { Log } from "../messages.js";
 
 export const MAX_FILE_BYTES = 64 << 10;
+/** No event of a file system covers all ways to replace a file, so it is read this often. */
+export const PASSWORD_INTERVAL_MS = 2_000;
 const LINE_BREAKS = Buffer.from("\r\n");
 /** A refused password costs a member a hash, so its tries slow down. */
 const RETRY_MS = { first: 1_000, last: 30_000 };
@@ -54,7 +56,14 @@ export class Passwords {
     this.#retryMs = RETRY_MS.first;
   }
 
-  /** The passwords for one request, in the order in which to try them. */
+  /** The forms of a new password, if it is time to try that. */
+  untried(now: number): string[] {
+    const candidates = this.candidates(now);
+    if (this.#working === undefined || candidates[0] === this.#working) return [];
+    return candidates.filter((it) => it !== this.#working);
+  }
+
+  /** The passwords for one login, in the order in which to try them. */
   candidates(now: number): string[] {
     const fresh = this.#fresh();
     if (this.#working === undefined) return fresh;
@@ -74,6 +83,11 @@ export class Passwords {
     if (this.#retryAt === 0) this.log("password_file", "the cluster refuses the file's password");
     this.#retryAt = now + this.#retryMs;
     this.#retryMs = Math.min(2 * this.#retryMs, RETRY_MS.last);
+  }
+
+  /** Whether all candidates were refused, and it is too early to try them again. */
+  isLockedOut(now: number): boolean {
+    return this.#refusedSince !== undefined && now < this.#retryAt;
   }
 
   /** All candidates were refused. Returns whether the file may still catch up. */

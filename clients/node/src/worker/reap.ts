@@ -1,24 +1,22 @@
-// Notes each hold for `holdfast reap`, which frees it when this process has ended. The folder's
-// path leads through a descriptor, so it exists only in a process whose end reap can prove.
+// Notes the session's lease for `holdfast reap`, which revokes it when this process has ended. The
+// folder's path leads through a descriptor, so it exists only in a process whose end reap can prove.
 
 import { unlink, writeFile } from "node:fs/promises";
 import type { Log } from "../messages.js";
 
-/** This beginning of a handle identifies its lease. */
-const DIGITS = 32;
-let hasWarned = false;
-
-export async function noteForReap(folder: string, handle: string, log: Log): Promise<void> {
-  // The error's message has the path, and so the secret of the handle.
-  await writeFile(`${folder}/${handle.slice(0, DIGITS)}`, "").catch(({ code }) => {
+export async function noteForReap(folder: string, lease: string, log: Log): Promise<void> {
+  await writeFile(pathOf(folder, lease), "").catch(({ code }) => {
     const text =
       "holdfast reap cannot free this process's locks, which must inherit the descriptor";
-    if (!hasWarned) log("reap", `${text} in HOLDFAST_REAP: ${code}`);
-    hasWarned = true;
+    log("reap", `${text} in HOLDFAST_REAP: ${code}`);
   });
 }
 
 /** A note that stays only costs reap a call. */
-export async function forgetForReap(folder: string, handle: string): Promise<void> {
-  await unlink(`${folder}/${handle.slice(0, DIGITS)}`).catch(() => {});
+export async function forgetForReap(folder: string, lease: string): Promise<void> {
+  await unlink(pathOf(folder, lease)).catch(() => {});
+}
+
+function pathOf(folder: string, lease: string): string {
+  return `${folder}/${BigInt(lease).toString(16)}`;
 }

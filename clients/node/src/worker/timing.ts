@@ -8,11 +8,20 @@ export const ATTEMPT_MS = 60_000;
 export const MAX_HEDGED = 8;
 /** Fewer addresses may be proxies, at which a new connection can reach another member. */
 export const LEAST_DIRECT_ADDRESSES = 3;
+/** A call that has waited this long starts a check of its member, and each step of that takes so long. */
+export const CHECK_MS = 500;
+/** A stream that ends earlier counts as a failure, and is followed by a backoff. */
+export const STABLE_MS = 1_000;
 const LEAST_DELAY_MS = 100;
 const IDLE_HEDGING_MS = { least: 2_000, most: 10_000 };
 const MAX_CALL_PAUSE_MS = 1_000;
 const MAX_PROMPT_MS = 1_000;
 const JITTER = 0.25;
+
+/** Whether the endpoints are members, and no proxies. */
+export function isDirect(endpoints: readonly string[]): boolean {
+  return endpoints.length >= LEAST_DIRECT_ADDRESSES;
+}
 
 export function timed(ttlMs: number): number {
   return Math.min(ttlMs, MAX_TIMED_TTL_MS);
@@ -37,11 +46,12 @@ export function callPause(lastedMs: number): number {
 }
 
 /** When a renewal is late, if the one before it took `tookMs`. */
-export function renewalPatience(ttlMs: number, tookMs: number): number {
-  return Math.max(timed(ttlMs) / 6, Math.min(2 * tookMs, timed(ttlMs) / 3));
+export function renewalPatience(ttlMs: number, tookMs: number, hasHolds: boolean): number {
+  const mostMs = hasHolds ? timed(ttlMs) / 3 : ATTEMPT_MS;
+  return Math.max(timed(ttlMs) / 6, Math.min(2 * tookMs, mostMs));
 }
 
-/** The same for other requests, beyond their wait. A caller is waiting for these. */
+/** The same for an answer for which a caller is waiting. */
 export function callPatience(ttlMs: number, tookMs: number): number {
   const least = Math.min(timed(ttlMs) / 6, IDLE_HEDGING_MS.least);
   return Math.max(least, Math.min(2 * tookMs, timed(ttlMs)));

@@ -1,23 +1,21 @@
 // The working directory is a project that has installed the tarball, as `.ci/node load` makes it.
 
-import { execFile, spawn } from "node:child_process";
-import { once } from "node:events";
+import { execFile } from "node:child_process";
 import { writeFileSync } from "node:fs";
-import { createInterface } from "node:readline";
 import { after } from "node:test";
 import { promisify } from "node:util";
+import { startTestMember } from "../../src/index.js";
 
-const { HOLDFAST_BIN = "", LOADERS = "", PATH, CONDA_PREFIX } = process.env;
+const { LOADERS = "", PATH, CONDA_PREFIX } = process.env;
 
 export const NODES = { oldest: process.execPath, newest: `${LOADERS}/newest/bin/node` };
 export const JEST_MODULES = `${LOADERS}/jest/usr/share/nodejs`;
 
 /** Returns the endpoint of a member that lives as long as the tests of this file. */
 export async function startMember(): Promise<string> {
-  const member = spawn(HOLDFAST_BIN, ["test-member"], { stdio: ["pipe", "pipe", "ignore"] });
-  after(() => member.stdin.end());
-  const [endpoint] = await once(createInterface(member.stdout), "line");
-  return endpoint;
+  const member = await startTestMember();
+  after(() => member.close());
+  return member.endpoint;
 }
 
 export function write(name: string, text: string): string {
