@@ -46,7 +46,7 @@ const LAYERS: [(&str, &[&[&str]]); 4] = [
     (
         "base",
         &[
-            &["golden", "mutant", "stream", "sync", "thread_safe", "types"],
+            &["golden", "mutant", "stream", "sync", "thread", "thread_safe", "types"],
             &["blocking", "clock", "encoding", "memory", "metrics", "vfs"],
             &["random"],
             &["fuzz"],
