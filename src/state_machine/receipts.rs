@@ -130,6 +130,9 @@ impl Receipts {
     fn insert(&mut self, lease: LeaseId, slot: Slot, receipt: Receipt, abandoned: u64) {
         let writer = self.writers.entry(lease).or_default();
         writer.abandoned = writer.abandoned.max(abandoned);
+        if mutant::is("abandoned-write-lands") {
+            writer.abandoned = 0;
+        }
         if slot == OVERFLOW {
             writer.forgotten = receipt.number;
         }
@@ -159,9 +162,7 @@ impl Receipts {
             Some(last) if last.number == write.number => Err(NumberRejection::Reused),
             Some(last) if last.number > write.number => Err(NumberRejection::Forgotten),
             _ if write.number <= writer.forgotten => Err(NumberRejection::Forgotten),
-            _ if write.number <= writer.abandoned && !mutant::is("abandoned-write-lands") => {
-                Err(NumberRejection::Overtaken)
-            }
+            _ if write.number <= writer.abandoned => Err(NumberRejection::Overtaken),
             _ => Ok(None),
         }
     }

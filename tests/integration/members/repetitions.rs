@@ -73,7 +73,7 @@ async fn every_member_answers_a_repetition_as_the_first_attempt_was_answered() {
 
 #[tokio::test]
 async fn another_user_can_neither_read_nor_end_the_receipts_of_a_writer() {
-    let members = cluster(1, FLAGS).await;
+    let members = cluster(1, &FLAGS).await;
     let channel = members[0].connect().await;
     let (root, user) = guard(&channel).await;
     let lease = open_writer(&members[0], &root, 0).await;

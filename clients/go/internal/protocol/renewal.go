@@ -93,7 +93,10 @@ func (m *Machine) lateAt() time.Duration {
 }
 
 func (m *Machine) markLate() {
-	if !m.isLate && !defect.On(defect.IgnoreSilence) {
+	if defect.On(defect.IgnoreSilence) {
+		return
+	}
+	if !m.isLate {
 		m.isLate = true
 		m.emit(Late{m.stream})
 	}

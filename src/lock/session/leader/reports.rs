@@ -78,9 +78,11 @@ impl Reports {
 
     /// The requests whose grant this stream has certainly not reported. No earlier one has either, because a grant is final.
     pub fn queued(&self) -> Vec<u64> {
-        let is_queued = |sent| sent == Sent::Queued || mutant::is("received-grant-freed");
+        if mutant::is("received-grant-freed") {
+            return self.0.keys().copied().collect();
+        }
         let mut ids =
-            Vec::from_iter(self.0.iter().filter(|it| is_queued(it.1.sent)).map(|it| *it.0));
+            Vec::from_iter(self.0.iter().filter(|it| it.1.sent == Sent::Queued).map(|it| *it.0));
         ids.sort_unstable();
         ids
     }
