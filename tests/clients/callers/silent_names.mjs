@@ -1,11 +1,9 @@
 // Holds a lock while its name server is silent, and then closes. test_node.py runs it beside the
 // installed package, in a network of its own whose name server is 127.0.0.1, with the search domain
 // `test`. That server ignores names outside this domain, and the argument is the member's name.
-import { spawn } from "node:child_process";
 import { createSocket } from "node:dgram";
 import { once } from "node:events";
-import { createInterface } from "node:readline";
-import { connect } from "holdfast-client";
+import { connect, startTestMember } from "holdfast-client";
 
 const TYPE_A = 1;
 const HEADER_BYTES = 12;
@@ -26,17 +24,19 @@ names.on("message", (query, sender) => {
 });
 await once(names.bind(53, "127.0.0.1"), "listening");
 
-const member = spawn("holdfast", ["test-member"]);
-const [endpoint] = await once(createInterface(member.stdout), "line");
-const endpoints = endpoint.replace("127.0.0.1", host);
+const member = await startTestMember();
+const endpoints = member.endpoint.replace("127.0.0.1", host);
 const hf = await connect({ endpoints, ttlMs: 12_000, timeoutMs: 20_000 });
 await hf.lock("a", async () => {
   // Only getaddrinfo can find a short name, and that cannot be cancelled.
   isSilent = host.endsWith(".test");
-  // The first renewal opens a connection, and so asks for the name.
-  await once(names, "question");
+  // The session then needs a new connection, and so asks for the name.
+  const asked = once(names, "question");
+  await member.interrupt();
+  await member.resume();
+  await asked;
 });
 await hf.close();
-member.stdin.end();
+await member.close();
 names.unref();
 console.log("closed");
