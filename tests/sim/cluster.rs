@@ -7,6 +7,7 @@
 mod disks;
 mod liveness;
 mod memory;
+mod ordinary;
 mod scenarios;
 mod split_vote;
 mod spread;
@@ -219,6 +220,8 @@ pub enum Scenario {
     Memory,
     /// Waiters at all members, while any of them have low, full or hanging disks.
     Disks,
+    /// Programs without retries of their own, while one member at a time is killed, frozen or cut off.
+    Ordinary,
 }
 
 pub fn run(seed: u64, scenario: Scenario) -> Outcome {
@@ -252,7 +255,7 @@ pub fn run(seed: u64, scenario: Scenario) -> Outcome {
     match scenario {
         Scenario::Liveness => liveness::vary(&mut setup, &mut rng),
         Scenario::Transfer => transfer::vary(&mut setup),
-        Scenario::Storm | Scenario::Spread => setup.members = storm::MEMBERS,
+        Scenario::Storm | Scenario::Spread | Scenario::Ordinary => setup.members = storm::MEMBERS,
         Scenario::Memory => memory::vary(&mut setup, &mut rng),
         Scenario::Disks => disks::vary(&mut setup, &mut rng),
         _ => {}
@@ -332,8 +335,10 @@ impl Run {
         self.spawn_client(sim, "observer", track_leader);
         self.spawn_client(sim, "witness", workloads::witness);
         self.wait_until_all_serve(sim, "beginning", STARTUP_TIMEOUT)?;
-        if matches!(scenario, Scenario::Sessions | Scenario::Polls | Scenario::Thin)
-            && seed.is_multiple_of(2)
+        if matches!(
+            scenario,
+            Scenario::Sessions | Scenario::Polls | Scenario::Thin | Scenario::Ordinary
+        ) && seed.is_multiple_of(2)
         {
             self.spawn_client(sim, "administrator", workloads::require_logins);
             let has_logins = &self.cluster.record.has_logins;
@@ -354,6 +359,7 @@ impl Run {
             Scenario::Spread => self.run_spread(sim)?,
             Scenario::Memory => self.run_memory(sim)?,
             Scenario::Disks => self.run_disks(sim)?,
+            Scenario::Ordinary => self.run_ordinary(sim)?,
         }
         self.cluster.record.faults_over.set(true);
         let healed = sim.elapsed();

@@ -115,6 +115,11 @@ pub enum Fault {
         clients: Vec<IpAddr>,
         member: usize,
     },
+    /// All messages between the member and the others, or these clients, are delayed until the fault ends.
+    Freeze {
+        clients: Vec<IpAddr>,
+        member: usize,
+    },
     /// The client is cut off from all members.
     IsolateClient(IpAddr),
     /// The client's process dies, and a new one starts when the fault ends.
@@ -348,6 +353,9 @@ impl TimedFault {
             Fault::DelayClients { clients, member } => {
                 clients.iter().for_each(|client| sim.hold(*client, member::address(*member)));
             }
+            Fault::Freeze { clients, member } => {
+                links_of(cluster, clients, *member).for_each(|(a, b)| sim.hold(a, b));
+            }
             Fault::IsolateClient(client) => {
                 (0..cluster.members()).for_each(|it| sim.partition(*client, member::address(it)));
             }
@@ -395,6 +403,9 @@ impl TimedFault {
             Fault::DelayClients { clients, member } => {
                 clients.iter().for_each(|client| sim.release(*client, member::address(*member)));
             }
+            Fault::Freeze { clients, member } => {
+                links_of(cluster, clients, *member).for_each(|(a, b)| sim.release(a, b));
+            }
             Fault::IsolateClient(client) => {
                 (0..cluster.members()).for_each(|it| sim.repair(*client, member::address(it)));
                 retransmission::note_repair(*client);
@@ -404,6 +415,16 @@ impl TimedFault {
             Fault::LateAnswers(_) | Fault::LateRequests(_) | Fault::ClockJump { .. } => {}
         }
     }
+}
+
+/// The links of `member` to the other members and to `clients`.
+fn links_of(
+    cluster: &Cluster,
+    clients: &[IpAddr],
+    member: usize,
+) -> impl Iterator<Item = (IpAddr, IpAddr)> {
+    let to_clients = clients.iter().map(move |client| (member::address(member), *client));
+    cluster.links_across(&[member]).into_iter().chain(to_clients)
 }
 
 fn repair(sim: &Sim<'_>, cluster: &Cluster, members: &[usize]) {

@@ -19,12 +19,14 @@
 //! cargo test --test sim -- --spread N      the same for sessions that return to their preferred members
 //! cargo test --test sim -- --memory N      the same for members whose history fills their memory
 //! cargo test --test sim -- --disks N       the same for waiters at members with low, full or hanging disks
+//! cargo test --test sim -- --ordinary N    the same for programs without retries, while one member at a time fails
 //! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
 //! cargo test --test sim -- --only-holds    the same for `--holds`
 //! cargo test --test sim -- --only-polls    the same for `--polls`
 //! cargo test --test sim -- --only-thin     the same for `--thin`
 //! cargo test --test sim -- --only-liveness the same for `--liveness`
 //! cargo test --test sim -- --only-disks    the same for `--disks`
+//! cargo test --test sim -- --only-ordinary the same for `--ordinary`
 //!
 //! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: two short runs]
 //! HOLDFAST_SIM_SEEDS=0   runs only the seeds of `corpus` that have found a defect of the product
@@ -108,6 +110,8 @@ fn main() -> ExitCode {
         seeds.map(Run::Liveness).collect()
     } else if has_flag("--only-disks") {
         seeds.map(Run::Disks).collect()
+    } else if has_flag("--only-ordinary") {
+        seeds.map(Run::Ordinary).collect()
     } else if count == Some(0) {
         corpus_lines().filter(|line| !line.ends_with(FALSE_ALARM)).map(corpus_run).collect()
     } else if count.is_some() {
@@ -144,6 +148,7 @@ fn all_runs(seeds: Range<u64>) -> Vec<Run> {
     runs.extend(every(EXPIRY_EVERY).map(Run::Expiry).chain(sessions).take(others));
     // An odd step, so that every second one has logins.
     runs.extend(seeds.clone().step_by(3).map(Run::Thin));
+    runs.extend(seeds.clone().step_by(5).map(Run::Ordinary));
     runs.extend(seeds.clone().step_by(5).map(Run::Memory));
     runs.extend(every(DISKS_EVERY).map(Run::Disks));
     runs.extend(corpus_lines().map(corpus_run));
@@ -177,6 +182,7 @@ enum Run {
     Spread(u64),
     Memory(u64),
     Disks(u64),
+    Ordinary(u64),
 }
 
 impl Run {
@@ -198,6 +204,7 @@ impl Run {
             "--spread" => Some(Run::Spread as fn(u64) -> Run),
             "--memory" => Some(Run::Memory as fn(u64) -> Run),
             "--disks" => Some(Run::Disks as fn(u64) -> Run),
+            "--ordinary" => Some(Run::Ordinary as fn(u64) -> Run),
             _ => None,
         })?;
         let seed = arguments.next().and_then(|seed| seed.parse().ok());
@@ -219,7 +226,8 @@ impl Run {
         | Run::Storm(seed)
         | Run::Spread(seed)
         | Run::Memory(seed)
-        | Run::Disks(seed)) = self;
+        | Run::Disks(seed)
+        | Run::Ordinary(seed)) = self;
         seed
     }
 }
@@ -242,6 +250,7 @@ impl fmt::Display for Run {
             Run::Spread(seed) => write!(f, "--spread {seed}"),
             Run::Memory(seed) => write!(f, "--memory {seed}"),
             Run::Disks(seed) => write!(f, "--disks {seed}"),
+            Run::Ordinary(seed) => write!(f, "--ordinary {seed}"),
         }
     }
 }
@@ -282,6 +291,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Spread(seed) => cluster::run(seed, Scenario::Spread),
         Run::Memory(seed) => cluster::run(seed, Scenario::Memory),
         Run::Disks(seed) => cluster::run(seed, Scenario::Disks),
+        Run::Ordinary(seed) => cluster::run(seed, Scenario::Ordinary),
         Run::Founders(seed) => founders::run(seed),
     };
     if print_trace {

@@ -1,5 +1,6 @@
 //! One member on a simulated host: its listeners, its disk and its clock.
 
+use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use holdfast_server::process::{self as server, Incoming, Ports, Server};
 use holdfast_sled_store::MemoryEngines;
 use turmoil::net::{TcpListener, TcpStream};
 
+use crate::cluster::LATENCY;
 use crate::throttle::Throttled;
 
 /// A client of this port counts as having the certificate of root, unless it sends a login.
@@ -28,6 +30,11 @@ pub const PASSWORD_PORT: u16 = 2381;
 const PEER_PORT: u16 = 2380;
 /// The prefix of the reason if a member could not start.
 pub const NOT_STARTED: &str = "start: ";
+
+thread_local! {
+    /// The hosts that refuse connections.
+    static REFUSING: RefCell<Vec<String>> = RefCell::default();
+}
 
 /// The seeded settings that all members share.
 #[derive(Debug, Clone)]
@@ -149,8 +156,18 @@ impl Dial for SimulatedDial {
     }
 }
 
+/// Makes exactly these members refuse the connections of clients and members, as the host of a killed process does. The
+/// simulator would leave them unanswered.
+pub fn refuse_at(members: &[usize]) {
+    REFUSING.set(members.iter().map(|member| address(*member).to_string()).collect());
+}
+
 pub async fn connect(url: http::Uri) -> io::Result<TcpStream> {
     let host = url.host().unwrap_or_default().to_owned();
+    if REFUSING.with_borrow(|refusing| refusing.contains(&host)) {
+        tokio::time::sleep(LATENCY).await;
+        return Err(io::ErrorKind::ConnectionRefused.into());
+    }
     TcpStream::connect((host, url.port_u16().unwrap_or(80))).await
 }
 

@@ -12,7 +12,7 @@ use holdfast_rules::{Call, Change, History, Request, Response, polls, runs};
 use crate::client::now;
 use crate::member;
 use crate::timeline::Timeline;
-use crate::workloads::{Polls, THIN_PREFIX, Thin};
+use crate::workloads::{ORDINARY_PREFIX, Polls, THIN_PREFIX, Thin};
 
 /// One stream of a watcher on one member.
 #[derive(Debug)]
@@ -117,10 +117,11 @@ impl Record {
                 call.response = Response::Unknown;
             }
         }
-        // The keys that Lock creates have no value. The writes of thin clients have their own rules.
+        // The keys that Lock creates have no value. The writes of thin clients and ordinary programs have their own rules.
         let history = History::new(&calls, &witnessed.changes).with_untracked(|change| {
             let is_thin = change.key.starts_with(THIN_PREFIX);
             match change.deleted {
+                _ if change.key.starts_with(ORDINARY_PREFIX) => true,
                 true => is_thin && change.key.contains(".once/"),
                 false => is_thin || change.value.is_empty(),
             }
