@@ -132,6 +132,7 @@ fn damage(dir: &Path, earlier: &Files, target: Target, fault: Fault, random: &mu
         }
         Fault::Truncation => return file.set_len(at as u64).unwrap(),
     };
+    assert!(!bytes[at..].starts_with(&wrong), "this is no damage");
     file.write_all_at(&wrong, at as u64).unwrap();
 }
 
@@ -192,7 +193,7 @@ async fn after_one_check_damaged_members_can_be_killed_and_have_everything() {
         let victims = if hits_all { MEMBERS.to_vec() } else { vec![random.pick(&MEMBERS)] };
         println!("SEED={seed}, round {round}: {fault:?} in {target:?} of {victims:?}");
         let earlier = MEMBERS.map(|member| files_below(&cluster.data_dir(member)));
-        expected.extend(write(&cluster, round, 300).await.unwrap().0);
+        expected.extend(write(&cluster, round, 2_000).await.unwrap().0);
         join_all(MEMBERS.map(|member| read(&cluster, member))).await;
         // This also flushes the state.
         assert_eq!(verify(&cluster).await, [false; 3]);
@@ -202,7 +203,6 @@ async fn after_one_check_damaged_members_can_be_killed_and_have_everything() {
         }
         for (member, is_repaired) in verify(&cluster).await.into_iter().enumerate() {
             assert!(!is_repaired || victims.contains(&member), "member {member} was intact");
-            println!("member {member} needed a repair: {is_repaired}");
             repaired += usize::from(is_repaired);
         }
         damaged += victims.len();
