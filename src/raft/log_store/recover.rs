@@ -166,7 +166,7 @@ impl Replay<'_> {
         if is_last {
             self.check_torn(at)?;
         } else if !is_zero(&self.bytes[at..]) {
-            return Err(self.damage(at, "a record is damaged, and a later segment exists"));
+            return Err(self.damage(at, "a durable record is damaged"));
         }
         Ok(ReplayOffsets { synced, end: at })
     }
