@@ -6,7 +6,7 @@
   <artifactId>holdfast-client</artifactId>
   <version>0.10.0</version>
   <name>Holdfast for Java</name>
-  <description>Locks, semaphores, elections and jobs that run once, in a Holdfast cluster.</description>
+  <description>Locks, elections, shards, live settings and jobs that run once, in a Holdfast cluster.</description>
 
   <properties>
     <maven.compiler.release>17</maven.compiler.release>

@@ -34,7 +34,6 @@ HTTP_CLIENTS = ("node", "java")
 # These still poll for each lock. They run only if they are named.
 NOT_YET = [
     # One entry on each side of this line.
-    "java",
 ]
 _DEFAULT = ",".join(it for it in COMMANDS if it not in NOT_YET)
 CLIENTS = os.environ.get("HOLDFAST_CLIENTS", _DEFAULT).split(",")

@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import subprocess
+from collections import Counter
 from pathlib import Path
 from zipfile import ZipFile
 
@@ -15,13 +16,13 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from cluster import Cluster
-from drivers import ROOT, TARGET, THIN_CLIENTS, Driver, lock
+from drivers import CLIENTS, ROOT, TARGET, Driver, lock
 from inbox import PATIENCE, eventually, in_some_round
+from services import REAL_LOGIN, stop_worker_and_standby
 from test_certificates import Certificate, authority
 from test_manual import blocks, run
-from thin import REAL_LOGIN, stop_worker_and_standby
 
-pytestmark = pytest.mark.skipif("java" not in THIN_CLIENTS, reason="needs the Java client")
+pytestmark = pytest.mark.skipif("java" not in CLIENTS, reason="needs the Java client")
 
 PACKAGE = ROOT / "clients/java"
 GUIDE = ROOT / "docs/guide/java.md"
@@ -57,6 +58,13 @@ class Jobs {
   }
 }
 """
+TIMER = """
+var timer = java.util.concurrent.Executors.newSingleThreadScheduledExecutor();
+Report.schedule(hf, timer);
+timer.submit(() -> {}).get();
+timer.shutdown();
+"""
+SHARDS = 12
 KOTLIN = TARGET / "tools/kotlin/libexec/kotlin/bin"
 SPRING = [f"spring3-{it}" for it in ("core", "beans", "aop", "context", "expression")]
 SPRING += ["spring3-transaction", "spring3-jdbc", "aopalliance", "commons-logging", "h2"]
@@ -82,11 +90,38 @@ def module(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def example_program(snippets: list[str]) -> str:
     """Runs the guide's whole program, and then each snippet in a block of its own."""
     steps = ["Example.main(arguments);"]
-    for snippet in snippets:
-        end = "timer.submit(() -> {}).get(); timer.shutdown();" if "timer" in snippet else ""
-        steps.append(f"try (var hf = holdfast.client.Holdfast.connect()) {{ {snippet} {end} }}")
+    for snippet in [*snippets, TIMER]:
+        steps.append(f"try (var hf = holdfast.client.Holdfast.connect()) {{ {snippet} }}")
     main = "public static void main(String[] arguments) throws Exception"
     return f"class All {{ {main} {{ {''.join(steps)} }} }}"
+
+
+def install_as_the_guide_says(single: Cluster, folder: Path, repository: Path) -> Path:
+    """Installs from a Git URL, and then anew from the jar of that build. Returns the jar."""
+    origin = folder / "origin"
+    shutil.copytree(PACKAGE, origin / "clients/java", ignore=shutil.ignore_patterns("target"))
+    git = ("git", "-C", origin, "-c", "user.name=test", "-c", "user.email=test@example.invalid")
+    for arguments in (["init"], ["add", "."], ["commit", "--message=test"]):
+        run(single, folder, *git, *arguments, GIT_CONFIG_GLOBAL="/dev/null")
+    from_git, from_jar = blocks("sh", GUIDE)[0].splitlines()
+    run(single, folder, "sh", "-c", from_git, URL=origin.as_uri(), **CHEAP_JVM)
+    assert list(repository.glob("holdfast/holdfast-client/*/*.jar"))
+
+    source = folder / "holdfast-source/clients/java"
+    assert f">{DEBIANS_SUREFIRE}<" not in (source / "pom.xml").read_text()
+    tests = ("mvn", "--file", source, "test", "-Dtest=ValuesTest,DrainTest")
+    assert "Failures: 0, Errors: 0" in run(single, folder, *tests, **CHEAP_JVM)
+    run(single, source, "sh", "-c", *blocks("sh", PACKAGE / "README.md"), **CHEAP_JVM)
+    assert (source / "target/reference/holdfast.client/holdfast/client/Holdfast.html").exists()
+
+    shutil.copy(*source.glob("target/*.jar"), folder)
+    for gone in (origin, folder / "holdfast-source", repository / "holdfast"):
+        shutil.rmtree(gone)
+    # Offline, Maven cannot look up which plugin a prefix names.
+    plugin = "org.apache.maven.plugins:maven-install-plugin:3.1.0:"
+    run(single, folder, "sh", "-c", from_jar.replace("install:", plugin), **CHEAP_JVM)
+    (jar,) = repository.glob("holdfast/holdfast-client/*/*.jar")
+    return jar
 
 
 @pytest.mark.manual
@@ -94,15 +129,11 @@ def test_the_jar_is_installed_and_runs_the_guide(tmp_path: Path, single: Cluster
     # Debian's plugins stand in for the public repository.
     repository = tmp_path / "repository"
     shutil.copytree("/usr/share/maven-repo", repository, copy_function=os.symlink)
-    maven = ("mvn", "--batch-mode", "--offline", f"-Dmaven.repo.local={repository}")
-    source = Path(shutil.copytree(PACKAGE, tmp_path / "source"))
-    assert f">{DEBIANS_SUREFIRE}<" not in (source / "pom.xml").read_text()
-    install = (*maven, f"-Dsurefire.version={DEBIANS_SUREFIRE}", "install")
-    assert "Failures: 0, Errors: 0" in run(single, source, *install, **CHEAP_JVM)
-    run(single, source, "sh", "-c", *blocks("sh", GUIDE))
-    assert (source / "target/reference/holdfast.client/holdfast/client/Holdfast.html").exists()
-    shutil.rmtree(source)
-    (jar,) = repository.glob("holdfast/holdfast-client/*/*.jar")
+    maven = tmp_path / "mvn"
+    flags = f"-B -o -Dmaven.repo.local={repository} -Dsurefire.version={DEBIANS_SUREFIRE}"
+    maven.write_text(f'#!/bin/sh\nexec {shutil.which("mvn")} {flags} "$@"\n')
+    maven.chmod(0o755)
+    jar = install_as_the_guide_says(single, tmp_path, repository)
     with ZipFile(jar) as archive:
         tops = {it.partition("/")[0] for it in archive.namelist()}
         assert tops == {"META-INF", "holdfast", "module-info.class"}
@@ -119,9 +150,10 @@ def test_the_jar_is_installed_and_runs_the_guide(tmp_path: Path, single: Cluster
     (code / "Example.java").write_text(whole)
     (code / "All.java").write_text(example_program([*snippets, readme.replace("hf", "own")]))
     (code / "Service.java").write_text(service + JOBS)
+    shutil.copy(EXAMPLES / "Report.java", code)
     (tests := application / "src/test/java").mkdir(parents=True)
     shutil.copy(EXAMPLES / "ExportTest.java", tests)
-    report = run(single, application, *maven, "test", **CHEAP_JVM, **REAL_LOGIN)
+    report = run(single, application, maven, "test", **CHEAP_JVM, **REAL_LOGIN)
     assert "Tests run: 1, Failures: 0, Errors: 0" in report
     classes = f"{jar}:{application}/target/classes"
     stop_worker_and_standby(single, "java", "--class-path", classes, "Service")
@@ -130,12 +162,44 @@ def test_the_jar_is_installed_and_runs_the_guide(tmp_path: Path, single: Cluster
         single.etcdctl("del", "--prefix", "")
         command = ("java", "--class-path", f"{jar}:target/classes", "All")
         output = run(single, application, *command, **CHEAP_JVM)
-        for printed in ("slot 0", "closing 2030-01", "leading ", "reporting"):
+        for printed in ("slot 0", "closing 2030-01", "leading ", "color green", "reporting"):
             assert printed in output
 
     in_some_round(run_all)
     keys = single.etcdctl("get", "--prefix", "--keys-only", "").split()
-    assert [it for it in keys if ".once/" not in it] == ["checked/42", "paid/42"]
+    assert [it for it in keys if ".once/" not in it] == ["checked/42", "config/color", "paid/42"]
+
+
+@pytest.mark.manual
+def test_the_worker_of_the_guide_shares_a_group_with_python(
+    tmp_path: Path, module: Path, single: Cluster
+) -> None:
+    tool("javac", "--class-path", module, "-d", tmp_path, EXAMPLES / "Worker.java")
+    java = ("java", "--class-path", f"{module}:{tmp_path}", "Worker")
+    python = single.connect("threads")
+
+    def await_painted(**counts: int) -> None:
+        def has_counts() -> bool:
+            painted = Counter(python.run("list", key="painted/")["values"].values())
+            return all(painted[it.replace("_", " ")] == count for it, count in counts.items())
+
+        eventually(f"the shards are {counts}", has_counts)
+
+    first = single.spawn(*java, "a", **CHEAP_JVM)
+    await_painted(a_grey=SHARDS)
+    shards = python.start("shards", name="consumers", member="p", count=SHARDS)
+    single.spawn(*java, "b", **CHEAP_JVM)
+    single.await_places("consumers/workers", 3)
+    await_painted(b_grey=SHARDS // 3)
+    python.run("put", key="config/color", value="red")
+    await_painted(a_red=SHARDS // 3, b_red=SHARDS // 3)
+    assert shards.seen("granted")
+
+    first.terminate()
+    await_painted(b_red=SHARDS // 2)
+    eventually("b leads", lambda: python.run("get", key="schedule/author")["value"] == "b")
+    first.wait(PATIENCE.get())
+    assert python.run("list", key="workers/")["values"] == {"workers/b": "b"}
 
 
 @pytest.mark.manual
@@ -198,7 +262,8 @@ def test_every_address_of_a_name_is_tried_and_only_the_name_is_verified(tmp_path
         driver.hold(lock("a")).release().succeeds()
         misnamed = endpoint.replace("127.0.0.1", "other")
         driver = cluster.launch("java", ETCDCTL_ENDPOINTS=misnamed, **lookups)
-        driver.start("connect", owner="java", timeout=10).fails("unavailable")
+        driver.run("connect", owner="java", timeout=10)
+        driver.acquire(lock("a"), wait=0).fails("unavailable")
 
 
 @pytest.mark.parametrize("kind", ["ec", "rsa"])
@@ -241,7 +306,7 @@ def test_replaced_connections_and_a_closed_client_leave_nothing_open() -> None:
             eventually("it reconnects", lambda least=before + 3: len(proxy.accepted) > least)
             proxy.refuses = False
             read.succeeds()
-        eventually("each lane has one", lambda: http_clients(driver) == 2)
+        eventually("the session and the calls have one each", lambda: http_clients(driver) == 2)
         held.release().succeeds()
         driver.run("close")
         eventually("none is left", lambda: http_clients(driver) == 0)

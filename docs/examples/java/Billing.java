@@ -28,8 +28,8 @@ public class Billing {
   }
 
   @Bean
-  Holdfast holdfast() throws InterruptedException {
-    return Holdfast.connect();
+  Holdfast holdfast() {
+    return Holdfast.create(); // The application also starts during an outage.
   }
 
   @Component

@@ -1,4 +1,4 @@
-/** Locks, semaphores, elections and jobs that run once, in a Holdfast cluster. */
+/** Locks, elections, shards, live settings and jobs that run once, in a Holdfast cluster. */
 module holdfast.client {
   requires java.net.http;
 

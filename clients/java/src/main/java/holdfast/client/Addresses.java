@@ -2,54 +2,43 @@ package holdfast.client;
 
 import java.net.InetAddress;
 import java.net.URI;
-import java.util.List;
 import java.util.Set;
 
 /**
- * Follows the addresses of a name with few questions to the name server, which a whole fleet
- * shares. One thread uses it at a time.
+ * Follows the addresses of the first endpoint's name, among which is the preferred one. It asks few
+ * questions, because a whole fleet shares the name server. It belongs to the session's thread.
  */
 final class Addresses {
   // The interval doubles after each unchanged answer.
   private static final double MIN_INTERVAL = 15;
   private static final double MAX_INTERVAL = 300;
 
-  private final Connection.Dialer dialer;
-  private final Clock clock;
-  private final URI endpoint;
+  private final Cluster cluster;
   private Set<InetAddress> answer = Set.of();
   private boolean hadSeveral;
   private double interval = MIN_INTERVAL;
-  private double dueAt;
+  private double lookedUpAt;
 
-  Addresses(Context context, URI endpoint) {
-    dialer = context.dialer();
-    clock = context.clock();
-    this.endpoint = endpoint;
+  Addresses(Cluster cluster) {
+    this.cluster = cluster;
   }
 
-  /** Returns the addresses, after a look-up if the name has had several and one is due. */
-  Set<InetAddress> get() throws InterruptedException {
+  /** Looks the name up in the background, if it has had several addresses and that is due. */
+  void lookUpIfDue(double now) {
+    Connection.Dialer dialer = cluster.context.dialer();
+    URI endpoint = cluster.endpoints.get(0);
     // New connections look the name up too.
-    note(dialer.known(endpoint));
-    if (hadSeveral && clock.now() >= dueAt) {
-      schedule(Math.min(2 * interval, MAX_INTERVAL));
-      note(dialer.lookUp(endpoint));
-    }
-    return answer;
-  }
-
-  private void note(List<InetAddress> addresses) {
-    Set<InetAddress> latest = Set.copyOf(addresses);
+    Set<InetAddress> latest = Set.copyOf(dialer.known(endpoint));
     if (!latest.equals(answer)) {
-      schedule(MIN_INTERVAL);
+      interval = MIN_INTERVAL;
+      lookedUpAt = now;
     }
     answer = latest;
     hadSeveral |= latest.size() > 1;
-  }
-
-  private void schedule(double next) {
-    interval = next;
-    dueAt = clock.now() + next;
+    if (hadSeveral && now >= lookedUpAt + interval) {
+      interval = Math.min(2 * interval, MAX_INTERVAL);
+      lookedUpAt = now;
+      cluster.context.threads().submit(() -> dialer.lookUp(endpoint));
+    }
   }
 }

@@ -1,15 +1,17 @@
 package holdfast.client;
 
+import java.util.concurrent.CompletableFuture;
+
 /** The hold under which the work of a {@link Once} runs. */
 public final class Attempt extends Held {
   private final String id;
   private final long number;
   private volatile String detail = "";
 
-  Attempt(Hold hold, String id) {
+  Attempt(Hold hold, String id, long number) {
     super(hold);
     this.id = id;
-    number = hold.grant.integer("attempt");
+    this.number = number;
   }
 
   /**
@@ -41,5 +43,11 @@ public final class Attempt extends Held {
   @Override
   public void close() {
     // A release without a result would let successful work run again.
+  }
+
+  /** Only returns {@link #released}, for the same reason. */
+  @Override
+  public CompletableFuture<Void> closeAsync() {
+    return released();
   }
 }

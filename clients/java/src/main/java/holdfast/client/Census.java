@@ -2,13 +2,13 @@ package holdfast.client;
 
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
-import holdfast.client.HoldfastException.InvalidArgument;
-import holdfast.client.HoldfastException.Unavailable;
-import holdfast.client.Request.Route;
+import holdfast.client.Answer.Failure;
 import java.net.URI;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorCompletionService;
 import java.util.concurrent.Future;
@@ -28,34 +28,51 @@ final class Census {
     }
   }
 
+  private final Cluster cluster;
   private final Context context;
   private final Clock clock;
-  private final Trouble trouble = new Trouble();
 
-  Census(Context context) {
-    this.context = context;
+  /** The endpoints whose latest answer was that of another kind of server. */
+  private final Set<URI> others = ConcurrentHashMap.newKeySet();
+
+  private volatile boolean hasMetOutage;
+
+  Census(Cluster cluster) {
+    this.cluster = cluster;
+    context = cluster.context;
     clock = context.clock();
   }
 
   /** Returns the cluster's name when most have answered, or when the others are silent for long. */
-  String take(double deadline) throws InterruptedException {
-    List<URI> endpoints = context.settings().endpoints;
+  String take(double deadline) throws Failure, InterruptedException {
+    List<URI> endpoints = cluster.endpoints;
+    cluster.trouble = "no response from " + endpoints;
     List<URI> asked =
         endpoints.size() > 1 ? endpoints : Collections.nCopies(QUESTIONS, endpoints.get(0));
     var answers = new ExecutorCompletionService<Vote>(context.threads());
     var questions = asked.stream().map(it -> answers.submit(() -> ask(it, deadline))).toList();
     var votes = new ArrayList<Vote>();
     try {
+      double beganAt = clock.now();
       double until = deadline;
-      double straggling = (deadline - clock.now()) / STRAGGLERS;
+      double straggling = (deadline - beganAt) / STRAGGLERS;
       while (votes.size() < asked.size()) {
-        Future<Vote> answer = answers.poll((long) ((until - clock.now()) * 1e9), NANOSECONDS);
-        if (answer == null) {
+        double wait = Math.min(until - clock.now(), Clock.SLICE);
+        Future<Vote> answer = answers.poll(Clock.nanos(wait), NANOSECONDS);
+        // A proxy that is reloaded may lack its routes for a moment.
+        boolean isHopeless =
+            others.containsAll(endpoints) && clock.now() >= beganAt + Timing.PROMPT;
+        boolean isOutdated = !endpoints.equals(cluster.endpoints);
+        if (answer == null && (clock.now() >= until || isHopeless || isOutdated)) {
           break;
+        } else if (answer == null) {
+          continue;
         }
         votes.add(answer.get());
         if (votes.stream().map(Vote::cluster).distinct().count() > 1) {
-          throw new InvalidArgument("the endpoints reach different clusters: " + votes);
+          cluster.dropSpares();
+          String text = "the endpoints reach different clusters: " + votes;
+          throw new Failure(Answer.refusal("BAD_REQUEST", text));
         }
         if (votes.size() > asked.size() / 2) {
           until = Math.min(until, clock.now() + straggling);
@@ -69,12 +86,17 @@ final class Census {
       questions.forEach(it -> it.cancel(true));
     }
     if (votes.size() <= (endpoints.size() > 1 ? 0 : QUESTIONS / 2)) {
-      HoldfastException failure = trouble.toException("no response from " + endpoints);
-      throw votes.isEmpty() && failure instanceof Unavailable
-          ? new Unavailable(failure.getMessage() + "; check the endpoints or ETCDCTL_ENDPOINTS")
-          : failure;
+      throw new Failure(failure(votes.isEmpty()));
     }
     return votes.get(0).cluster;
+  }
+
+  private Answer failure(boolean hasNoVote) {
+    if (!others.isEmpty() && !hasMetOutage) {
+      return Answer.refusal("CLUSTER_VERSION", cluster.trouble);
+    }
+    String advice = hasNoVote ? "; check the endpoints or ETCDCTL_ENDPOINTS" : "";
+    return Answer.of(Answer.UNDONE, cluster.trouble + advice);
   }
 
   /** A port with TLS accepts a plain connection, and then breaks it. */
@@ -88,21 +110,31 @@ final class Census {
 
   /** Asks until it has a name, or is interrupted. */
   private Vote ask(URI endpoint, double deadline) throws InterruptedException {
-    var timing = new Timing(context.settings().ttl);
     double beganAt = clock.now();
     while (true) {
-      Connection connection = context.dialer().open(endpoint);
+      Link link = cluster.open(new Address(endpoint, null));
       try {
-        Answer answer = connection.send(Request.QUESTION, Request.QUESTION.headers());
+        Answer answer = link.connection.send(Request.QUESTION, Connection.Listener.NONE);
         if (!answer.cluster().isEmpty()) {
+          link.cluster = answer.cluster();
+          cluster.keepSpare(link.retain());
           return new Vote(endpoint, answer.cluster());
         }
-        trouble.add(endpoint, suggestTls(endpoint, answer), answer.verdict(Route.QUESTION));
+        if (answer.isUnrouted()) {
+          cluster.trouble = endpoint + " is not a member of Holdfast, but perhaps of etcd";
+          others.add(endpoint);
+        } else {
+          cluster.trouble = endpoint + ": " + suggestTls(endpoint, answer).message();
+          others.remove(endpoint);
+          hasMetOutage = true;
+        }
       } finally {
-        connection.close();
+        link.release();
       }
       double now = clock.now();
-      clock.sleep(now + timing.backoff(deadline - now, now - beganAt, Math.random()), () -> {});
+      clock.sleep(
+          now + cluster.timing.backoff(deadline - now, (now - beganAt) / 3, Math.random()),
+          () -> {});
     }
   }
 }

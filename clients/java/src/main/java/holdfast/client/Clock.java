@@ -7,6 +7,8 @@ import java.io.IOException;
 import java.io.RandomAccessFile;
 import java.time.Duration;
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.DoubleAccumulator;
 import java.util.function.DoubleSupplier;
 
 /**
@@ -23,24 +25,24 @@ final class Clock {
   static final double SLICE = 0.5;
 
   private final DoubleSupplier uptime;
-  private double offset = LONG_AGO;
+  private final DoubleAccumulator offset = new DoubleAccumulator(Math::max, LONG_AGO);
 
   /** The uptime may be coarse, and is 0 where it is unknown. */
   Clock(DoubleSupplier uptime) {
     this.uptime = uptime;
   }
 
-  synchronized double now() {
+  double now() {
     // In this order, a delay between the two readings cannot look like a suspension.
     double coarse = uptime.getAsDouble();
     double fine = System.nanoTime() / 1e9;
-    offset = Math.max(offset, coarse - fine);
-    return fine + offset;
+    offset.accumulate(coarse - fine);
+    return fine + offset.get();
   }
 
   /** Returns whether the latch is open. It may return before that time, so call it in a loop. */
   boolean awaitBriefly(CountDownLatch latch, double until) throws InterruptedException {
-    return latch.await((long) (Math.min(until - now(), SLICE) * 1e9), NANOSECONDS);
+    return latch.await(nanos(Math.min(until - now(), SLICE)), NANOSECONDS);
   }
 
   /**
@@ -62,8 +64,23 @@ final class Clock {
     return Threads.uninterruptibly(() -> await(latch, until, () -> {}));
   }
 
+  /** Like {@link #await}, for a permit. */
+  boolean acquire(Semaphore permits, double until, Runnable check) throws InterruptedException {
+    while (!permits.tryAcquire(nanos(Math.min(until - now(), SLICE)), NANOSECONDS)) {
+      check.run();
+      if (now() >= until) {
+        return false;
+      }
+    }
+    return true;
+  }
+
   void sleep(double until, Runnable check) throws InterruptedException {
     await(new CountDownLatch(1), until, check);
+  }
+
+  static long nanos(double seconds) {
+    return (long) (seconds * 1e9);
   }
 
   static double seconds(Duration duration) {
@@ -71,7 +88,7 @@ final class Clock {
   }
 
   /** The file stays open, so the clock also works when the process has run out of descriptors. */
-  private static DoubleSupplier uptime() {
+  static DoubleSupplier uptime() {
     try {
       return new Uptime(new RandomAccessFile("/proc/uptime", "r"));
     } catch (IOException notLinux) {
@@ -84,8 +101,8 @@ final class Clock {
     private static final long TICK_MILLIS = 10;
 
     private final RandomAccessFile file;
-    private long readAtTick;
-    private double seconds;
+    private volatile long readAtTick;
+    private volatile double seconds;
 
     Uptime(RandomAccessFile file) {
       this.file = file;
@@ -96,13 +113,13 @@ final class Clock {
       long tick =
           (System.currentTimeMillis() + NANOSECONDS.toMillis(System.nanoTime())) / TICK_MILLIS;
       if (tick != readAtTick) {
-        readAtTick = tick;
         seconds = read();
+        readAtTick = tick;
       }
       return seconds;
     }
 
-    private double read() {
+    private synchronized double read() {
       byte[] line = new byte[32];
       try {
         file.seek(0);

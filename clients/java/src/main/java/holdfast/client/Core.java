@@ -2,6 +2,8 @@ package holdfast.client;
 
 import holdfast.client.HoldfastException.StillHeld;
 import holdfast.client.HoldfastException.Unavailable;
+import holdfast.client.Ticket.Role;
+import holdfast.client.Ticket.Want;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
@@ -12,20 +14,14 @@ import java.util.function.Predicate;
  * The inside of one client, from its start to its close.
  *
  * <pre>
- * Lock, Once - Wait - Hold, Keys - Calls - Lane -+
- *                      |                         +- Cluster - Connection
- *                    Holds ----- Renewer - Lane -+
+ * Lock, Once, Shards, Group - Ticket, Hold - Requests - Session - Dial, Channel -+
+ * Keys, Publisher - Writer - Call -+                                             +- Cluster - Link
+ * View, Watch, Group - Follow -----+- Lane --------------------------------------+
  * </pre>
  *
- * <p>One thread renews, and another one watches the deadlines. Neither runs code of the
- * application.
+ * <p>The session has a thread and a connection of its own, so no large call delays a renewal.
  */
 final class Core {
-  /**
-   * A JVM needs about a second of CPU for its first handshakes, and may have a small share of one.
-   */
-  private static final double MIN_CONNECT_TIMEOUT = 20;
-
   /** A log handler that blocks delays a failed close by no more than this. */
   private static final double MAX_LOG_FLUSH = 1;
 
@@ -34,49 +30,122 @@ final class Core {
   final Threads threads;
   final Cluster cluster;
   final Calls calls;
-  final Holds holds = new Holds(this::end);
-  final Set<Wait> waits = ConcurrentHashMap.newKeySet();
+  final Writer writer;
+  final Publisher publisher;
+  final Session session;
+  final Holds holds = new Holds();
+  final Set<Follow> follows = ConcurrentHashMap.newKeySet();
 
   /** The calls whose result is neither recorded nor reported. */
-  final Set<OnceCall> offers = ConcurrentHashMap.newKeySet();
+  final Set<Recorder> offers = ConcurrentHashMap.newKeySet();
 
-  final Renewer renewer;
-  private final Lane lane;
   private volatile boolean hasWaitedInVain;
 
-  private Core(Context context, String name) {
+  private Core(Context context) {
     settings = context.settings();
     clock = context.clock();
     threads = context.threads();
-    cluster = new Cluster(context, name);
-    lane = Lane.forCalls(cluster);
-    calls = new Calls(cluster, lane);
-    renewer = new Renewer(cluster, holds);
+    cluster = new Cluster(context);
+    calls = new Calls(cluster);
+    writer = new Writer(calls);
+    publisher = new Publisher(this);
+    session = new Session(this);
   }
 
+  /** It opens its session in the background. */
+  static Core start(Context context) {
+    var core = new Core(context);
+    Isolation.opened(core);
+    core.session.ended.thenRun(core::end);
+    core.session.start();
+    Credentials credentials = context.credentials();
+    if (credentials.canChange()) {
+      core.threads.repeat(
+          "holdfast-files", core::isOver, () -> credentials.follow(core.clock, core.threads));
+    }
+    return core;
+  }
+
+  /** Returns when it has a session, or only an alarm keeps it from one. */
+  @SuppressWarnings("PMD.PreserveStackTrace") // A Failure has none.
   static Core connect(Context context) throws InterruptedException {
-    double deadline =
-        context.clock().now() + Math.max(context.settings().timeout, MIN_CONNECT_TIMEOUT);
-    Core core = null;
+    Core core = start(context);
     boolean isConnected = false;
     try {
-      core = new Core(context, new Census(context).take(deadline));
-      // A silent endpoint may have cost the census much of the time.
-      double greetedBy = Math.max(deadline, core.deadline());
-      new Calls(core.cluster, core.renewer.lane)
-          .make(Request.GREETING, greetedBy, () -> {})
-          .success();
-      core.start();
+      core.cluster.discover();
+      double limit = Math.max(core.settings.timeout, Cluster.MIN_CONNECT_TIMEOUT);
+      core.awaitSession(core.clock.now() + limit, Answer::isAlarm);
       isConnected = true;
       return core;
+    } catch (Answer.Failure failure) {
+      throw failure.toException();
     } finally {
       if (!isConnected) {
-        context.threads().close();
-        if (core != null) {
-          core.holds.close();
-        }
+        core.holds.close();
+        core.session.close();
       }
     }
+  }
+
+  /** Returns the lease of an attached session, or null after a refusal that is tolerated. */
+  Lease awaitSession(double until, Predicate<Answer> isTolerated) throws InterruptedException {
+    while (true) {
+      CountDownLatch change = session.changed.next();
+      Lease lease = session.lease();
+      Answer refusal = session.refusal();
+      if (holds.isClosing()) {
+        throw Holds.closed();
+      } else if (lease != null && session.trouble().isEmpty()) {
+        return lease;
+      } else if (refusal != null && isTolerated.test(refusal)) {
+        return null;
+      } else if (refusal != null) {
+        session.wake();
+        throw refusal.toException();
+      } else if (clock.now() >= until) {
+        String why = session.trouble().orElse("no response");
+        throw new Unavailable("no member has opened a session in time: " + why);
+      }
+      clock.awaitBriefly(change, until);
+    }
+  }
+
+  /** Makes a request, and returns at once. */
+  Ticket enter(List<Want> wants, Role role, double limit) {
+    var ticket = new Ticket(wants, role, limit, clock.now());
+    holds.requireAdmitted(role);
+    session.begin(ticket);
+    return ticket;
+  }
+
+  /** Waits for a hold, whose work has not begun. After any exception, the request is leaving. */
+  Hold acquire(List<Want> wants, Role role, double limit) throws InterruptedException {
+    if (Thread.interrupted()) {
+      throw new InterruptedException();
+    }
+    Ticket ticket = enter(wants, role, limit);
+    try {
+      Threads.latch(ticket.answered).await();
+    } catch (InterruptedException cancelled) {
+      cancel(ticket);
+      throw cancelled;
+    }
+    Hold hold = ticket.answered.join();
+    if (hold == null) {
+      throw ticket.failure.get();
+    }
+    return hold;
+  }
+
+  /** Gives up a request whose work has not begun, even if it is granted just now. */
+  void cancel(Ticket ticket) {
+    session.release(ticket);
+    ticket.answered.thenAccept(
+        hold -> {
+          if (hold != null) {
+            threads.execute(hold::discard);
+          }
+        });
   }
 
   /** The deadline of a call that begins now. */
@@ -84,7 +153,7 @@ final class Core {
     return clock.now() + settings.timeout;
   }
 
-  /** Work that a close has stopped can still read. */
+  /** Work that a close has stopped can still read and write. */
   void requireRunning() {
     if (isOver()) {
       throw Holds.closed();
@@ -96,31 +165,19 @@ final class Core {
     return hasWaitedInVain;
   }
 
-  /**
-   * Removes a place in the background, where no interrupt can stop that, and then stops counting
-   * it. The latch opens at the end.
-   */
-  CountDownLatch leave(String name, Request request, Runnable check) {
-    var ended = new CountDownLatch(1);
-    // By then the place has expired, unless the cluster has had no leader for a whole TTL.
-    double deadline = clock.now() + 2 * cluster.timing.grantedTtl();
-    threads.execute(
+  /** Ends the writer in the background. The latch opens before the last step. */
+  CountDownLatch revokeWriter(Runnable last) {
+    var revoked = new CountDownLatch(1);
+    threads.submit(
         () -> {
-          try {
-            Answer answer = Threads.uninterruptibly(() -> calls.make(request, deadline, check));
-            if (!answer.is("lost")) {
-              answer.success();
-            }
-          } catch (HoldfastException failure) {
-            threads.warn(
-                "unreleased",
-                "the queue entry in " + name + " is left to expire: " + failure.getMessage());
-          } finally {
-            holds.leave();
-            ended.countDown();
-          }
+          writer.close();
+          return null;
+        },
+        () -> {
+          revoked.countDown();
+          last.run();
         });
-    return ended;
+    return revoked;
   }
 
   /**
@@ -130,66 +187,55 @@ final class Core {
   void drain(double until, Predicate<Hold> isAwaited) {
     holds.drain();
     // First, or a member would grant the locks that become free to this client's own waiters.
-    waits.forEach(Wait::hangUpIfRefused);
+    session.drain();
     while (true) {
       CountDownLatch change = holds.changed.next();
       if (holds.isClosing() || holds.all().stream().noneMatch(isAwaited) || clock.now() >= until) {
         return;
       }
       // A thread has one interrupt, so stopping a leader would also stop the job that it has begun.
-      holds.all().stream().filter(it -> it.isLeader && !holds.hasJobInside(it)).forEach(Core::stop);
+      holds.all().stream()
+          .filter(it -> !it.ticket.role.isJob() && !holds.hasJobInside(it))
+          .forEach(it -> it.stop(Holds::closed));
       clock.awaitUninterruptibly(change, until);
     }
   }
 
   void close() {
+    if (isOver()) {
+      return;
+    }
     holds.close();
-    // First, or a member would grant the locks that become free to this client's own waiters.
-    waits.forEach(Wait::hangUpIfRefused);
-    holds.all().forEach(Core::stop);
-    lane.endPauseBy(Clock.LONG_AGO);
+    session.close();
+    follows.forEach(it -> it.end(Holds::closed));
     double grace = settings.grace.orElse(cluster.timing.grantedTtl() / 5);
-    if (clock.awaitUninterruptibly(holds.ended, deadline() + grace)) {
+    boolean hasWork = !holds.all().isEmpty();
+    double until = deadline() + (hasWork ? grace : Session.FAREWELL + Clock.SLICE);
+    if (clock.awaitUninterruptibly(Threads.latch(session.ended), until) && session.ended.join()) {
       return;
     }
     // The process may end before these calls give up, and before their events are logged.
     offers.forEach(it -> it.reportUnrecorded("the close has waited in vain"));
     hasWaitedInVain = true;
     clock.awaitUninterruptibly(threads.logged(), clock.now() + MAX_LOG_FLUSH);
-    List<String> names = holds.all().stream().filter(Hold::isWorking).map(it -> it.name).toList();
+    List<String> names =
+        holds.all().stream().filter(Hold::isWorking).map(it -> it.ticket.names()).toList();
     if (!names.isEmpty()) {
       throw new StillHeld(
           "the work under " + names + " has not returned, and keeps its lock until it does");
     }
-    throw new Unavailable("no member has confirmed the releases: " + lane.trouble());
-  }
-
-  private static void stop(Hold hold) {
-    hold.stop(Holds::closed);
-  }
-
-  private void start() {
-    threads.repeat("holdfast-renewals", this::isOver, renewer::step);
-    threads.repeat("holdfast-deadlines", this::isOver, this::watchDeadlines);
-    Credentials credentials = cluster.context.credentials();
-    if (credentials.canChange()) {
-      threads.repeat("holdfast-files", this::isOver, () -> credentials.follow(clock, threads));
-    }
+    String why = session.trouble().orElse("no response in time");
+    throw new Unavailable("no member has confirmed the end of the session: " + why);
   }
 
   private boolean isOver() {
-    return holds.ended.getCount() == 0;
-  }
-
-  private void watchDeadlines() throws InterruptedException {
-    double now = clock.now();
-    holds.all().forEach(it -> it.inspect(now));
-    holds.deadlines.sleepBriefly(clock, holds.firstStopAt());
+    return session.ended.isDone();
   }
 
   private void end() {
-    lane.close();
-    renewer.lane.close();
+    Isolation.closed(this);
+    calls.lane.close();
+    cluster.close();
     threads.close();
   }
 }

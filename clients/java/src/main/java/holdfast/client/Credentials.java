@@ -8,6 +8,7 @@ import java.nio.ByteBuffer;
 import java.nio.charset.CharacterCodingException;
 import java.security.GeneralSecurityException;
 import java.util.Arrays;
+import java.util.concurrent.CountDownLatch;
 import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 
@@ -23,12 +24,21 @@ final class Credentials {
 
   private static final int MAX_PEM_BYTES = 4 << 20;
 
-  final Passwords passwords;
+  /** A login waits no longer for the file, and a read that takes ten times as long hangs. */
+  private static final double MAX_READ = 0.5;
+
+  /** The user is empty without a login. The file is null unless the password comes from one. */
+  record Account(String user, Passwords passwords, GivenFile file) {}
+
   private final Settings settings;
   private final boolean followsPassword;
   private final boolean followsPem;
   private final Signal outdated = new Signal();
+  private final Signal reads = new Signal();
+  private volatile Account account;
+  private volatile double readingSince = Clock.NEVER;
   private volatile SSLContext tls;
+  private CountDownLatch due = outdated.next();
   private byte[][] pem = new byte[3][];
   private String reportedFault = "";
 
@@ -41,7 +51,8 @@ final class Credentials {
         (settings.caCert != null || settings.cert != null)
             && Stream.of(settings.caCert, settings.cert, settings.key)
                 .allMatch(it -> it == null || it.isLasting());
-    passwords = new Passwords(file == null ? settings.password : readPassword(), file != null);
+    var passwords = new Passwords(file == null ? settings.password : readPassword(), file != null);
+    account = new Account(settings.user, passwords, file);
     readPem();
   }
 
@@ -54,16 +65,44 @@ final class Credentials {
     return followsPassword || followsPem;
   }
 
-  void readSoon() {
-    outdated.fire();
+  Account account() {
+    return account;
+  }
+
+  /** Replaces the password file too. */
+  void setLogin(String user, String password) {
+    account = new Account(user, new Passwords(password, false), null);
+  }
+
+  /** Has the password file read again, and waits briefly for that. */
+  void refresh(Clock clock) throws InterruptedException {
+    if (followsPassword && account.file != null) {
+      CountDownLatch read = reads.next();
+      outdated.fire();
+      clock.await(read, clock.now() + MAX_READ, () -> {});
+    }
+  }
+
+  /** Warns once of each read that does not return. */
+  void warnIfHanging(double now, Threads threads) {
+    if (now >= readingSince + 10 * MAX_READ) {
+      readingSince = Clock.NEVER;
+      String text = "reading the password file " + settings.passwordFile + " hangs";
+      threads.warn("password_file", text + "; its last content stays in use");
+    }
   }
 
   /** One step of the thread that follows the files. */
   void follow(Clock clock, Threads threads) throws InterruptedException {
-    clock.await(outdated.next(), clock.now() + READ_INTERVAL, () -> {});
+    clock.await(due, clock.now() + READ_INTERVAL, () -> {});
+    due = outdated.next();
     String fault = "";
-    if (followsPassword) {
-      fault += report(threads, "password_file", () -> passwords.read(readPassword()));
+    Account present = account;
+    if (followsPassword && present.file != null) {
+      readingSince = clock.now();
+      fault += report(threads, "password_file", () -> present.passwords.read(readPassword()));
+      readingSince = Clock.NEVER;
+      reads.fire();
     }
     if (followsPem) {
       fault += report(threads, "tls_file", this::readPem);

@@ -1,5 +1,7 @@
 package holdfast.client;
 
+import java.util.Optional;
+
 /**
  * The base of this library's exceptions. A cancelled call throws {@link InterruptedException}. The
  * constructors are for your tests.
@@ -12,8 +14,23 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** Others have held the lock for the whole wait. */
   public static final class Busy extends HoldfastException {
+    /** The client that holds a lock, and its fencing token. */
+    public record Holder(String owner, long token) {}
+
+    private final transient Holder holder;
+
     public Busy(String message) {
+      this(message, null);
+    }
+
+    public Busy(String message, Holder holder) {
       super(message);
+      this.holder = holder;
+    }
+
+    /** The first holder, unless the client could not look it up before the end of the wait. */
+    public Optional<Holder> holder() {
+      return Optional.ofNullable(holder);
     }
   }
 
@@ -34,14 +51,17 @@ public abstract sealed class HoldfastException extends RuntimeException {
     }
   }
 
-  /** No member responded in time. */
+  /** No member responded in time. A write has had no effect, unless this is the subclass. */
   public static sealed class Unavailable extends HoldfastException {
     public Unavailable(String message) {
       super(message);
     }
   }
 
-  /** A write may have taken effect, or may still do so. Read before you repeat it. */
+  /**
+   * A write's time or lock has ended before its answer, so it may have taken effect, or may still
+   * do so. It cannot take effect after a later write of this client has.
+   */
   public static final class OutcomeUnknown extends Unavailable {
     public OutcomeUnknown(String message) {
       super(message);
@@ -62,7 +82,10 @@ public abstract sealed class HoldfastException extends RuntimeException {
     }
   }
 
-  /** An argument, an option or a variable is wrong. */
+  /**
+   * An argument, an option or a variable is wrong, a value is read as text but is not UTF-8, or
+   * work would wait for its own lock.
+   */
   public static final class InvalidArgument extends HoldfastException {
     public InvalidArgument(String message) {
       super(message);
@@ -76,8 +99,21 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** The cluster is full or damaged, or the request exceeds one of its limits. */
   public static sealed class Refused extends HoldfastException {
+    /** Whether an alarm or an overload is the cause, so that the same request may later pass. */
+    private boolean isPassing;
+
     public Refused(String message) {
       super(message);
+    }
+
+    static Refused passing(String message) {
+      var refused = new Refused(message);
+      refused.isPassing = true;
+      return refused;
+    }
+
+    boolean isPassing() {
+      return isPassing;
     }
   }
 

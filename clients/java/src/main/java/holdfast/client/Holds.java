@@ -1,35 +1,32 @@
 package holdfast.client;
 
+import static java.util.stream.Collectors.toSet;
+
 import holdfast.client.HoldfastException.Closed;
+import holdfast.client.Ticket.Role;
 import java.util.Collection;
 import java.util.Comparator;
 import java.util.List;
+import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.CountDownLatch;
 
 /**
- * A client's holds, and the count of its places. A place counts from the start of its wait until
- * its release or cancellation is answered or given up. A closed client ends with its last place.
+ * A client's holds until their release, and how far its close has come.
  *
- * <p>A drain comes before the close. It admits only the waits of jobs, which are the holds whose
- * work runs and is no leader's. A wait belongs to a job if it has the same thread.
+ * <p>A drain comes before the close. It admits only the waits of jobs, which are the holds of locks
+ * and of once whose work runs. A wait belongs to a job if it has the same thread.
  */
 final class Holds {
   /** A drain waits for this. */
   final Signal changed = new Signal();
 
-  final Alarm renewals = new Alarm();
-  final Alarm deadlines = new Alarm();
-  final CountDownLatch ended = new CountDownLatch(1);
   private final Set<Hold> holds = ConcurrentHashMap.newKeySet();
-  private final Runnable end;
-  private int places;
-  private boolean isDraining;
-  private boolean isClosing;
+  private volatile boolean isDraining;
+  private volatile boolean isClosing;
 
-  Holds(Runnable end) {
-    this.end = end;
+  static Closed closed() {
+    return new Closed("the client is closed");
   }
 
   Collection<Hold> all() {
@@ -40,41 +37,40 @@ final class Holds {
   List<Hold> of(Thread thread) {
     return holds.stream()
         .filter(it -> thread.equals(it.caller()))
-        .sorted(Comparator.comparingLong(Hold::token))
+        .sorted(Comparator.comparingLong(it -> it.token))
         .toList();
   }
 
-  /** Whether the leader's thread has taken a further lock, and has not released it. */
-  boolean hasJobInside(Hold leader) {
-    Thread thread = leader.caller();
+  /**
+   * Whether the thread of a leader or a shard has taken a further lock, and has not released it.
+   */
+  boolean hasJobInside(Hold outer) {
+    Thread thread = outer.caller();
     return thread != null
-        && of(thread).stream().anyMatch(it -> !it.isLeader && it.token() > leader.token());
+        && of(thread).stream().anyMatch(it -> it.ticket.role.isJob() && it.token > outer.token);
   }
 
-  double firstStopAt() {
-    return holds.stream().mapToDouble(it -> it.lease.stopAt()).min().orElse(Clock.NEVER);
-  }
-
-  synchronized boolean isClosing() {
-    return isClosing;
+  Set<Thread> threadsOfJobs() {
+    return holds.stream()
+        .filter(it -> it.ticket.role.isJob() && it.isWorking())
+        .map(Hold::caller)
+        .filter(Objects::nonNull)
+        .collect(toSet());
   }
 
   /** Whether the thread may wait for a lock. A drain ends a campaign even inside a job. */
-  synchronized boolean admits(Thread thread, boolean isCandidate) {
-    if (isClosing || !isDraining) {
-      return !isClosing;
-    }
-    return !isCandidate && of(thread).stream().anyMatch(it -> !it.isLeader && it.isWorking());
+  boolean admits(Thread thread, Role role) {
+    return !isClosing && (!isDraining || role.isJob() && threadsOfJobs().contains(thread));
   }
 
-  void requireAdmitted(boolean isCandidate) {
-    if (!admits(Thread.currentThread(), isCandidate)) {
+  void requireAdmitted(Role role) {
+    if (!admits(Thread.currentThread(), role)) {
       throw closed();
     }
   }
 
   /** A drain ends the retries even inside a job. */
-  synchronized boolean allowsRetry() {
+  boolean allowsRetry() {
     return !isDraining && !isClosing;
   }
 
@@ -84,55 +80,34 @@ final class Holds {
     }
   }
 
-  static Closed closed() {
-    return new Closed("the client is closed");
+  boolean isClosing() {
+    return isClosing;
   }
 
-  synchronized void enter(boolean isCandidate) {
-    requireAdmitted(isCandidate);
-    places++;
-  }
-
-  synchronized void leave() {
-    places--;
-    announce();
-  }
-
-  synchronized void add(Hold hold) {
-    requireAdmitted(hold.isLeader);
+  void add(Hold hold) {
     holds.add(hold);
-    renewals.ringBy(hold.lease.renewAt(Clock.LONG_AGO));
-    deadlines.ringBy(hold.lease.stopAt());
+    announce();
   }
 
   void remove(Hold hold) {
     holds.remove(hold);
-    changed.fire();
-  }
-
-  /** Refuses new waits and grants, except those of jobs. */
-  synchronized void drain() {
-    isDraining = true;
-  }
-
-  /** Refuses all new waits and grants. */
-  synchronized void close() {
-    isClosing = true;
     announce();
   }
 
-  /** Makes the client's own threads scan the holds now. */
-  void wake() {
-    renewals.ringBy(Clock.LONG_AGO);
-    deadlines.ringBy(Clock.LONG_AGO);
+  /** Refuses new waits, except those of jobs. */
+  void drain() {
+    isDraining = true;
+  }
+
+  /** Refuses all new waits. */
+  void close() {
+    isClosing = true;
+    changed.fire();
   }
 
   private void announce() {
-    if (isClosing && places == 0) {
-      ended.countDown();
-      wake();
-      end.run();
+    if (isDraining) {
+      changed.fire();
     }
-    changed.fire();
   }
 }

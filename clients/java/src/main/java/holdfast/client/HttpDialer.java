@@ -13,12 +13,15 @@ import java.net.http.HttpClient;
 import java.net.http.HttpConnectTimeoutException;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
-import java.security.NoSuchAlgorithmException;
+import java.security.GeneralSecurityException;
 import java.time.Duration;
 import java.util.ArrayList;
-import java.util.Collections;
+import java.util.Comparator;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
+import java.util.SplittableRandom;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
@@ -27,6 +30,7 @@ import java.util.function.Predicate;
 import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLHandshakeException;
+import javax.net.ssl.TrustManager;
 
 /**
  * Connections by the JDK's HttpClient: HTTP/2 under TLS, and HTTP/1.1 without. Each has an
@@ -48,29 +52,30 @@ final class HttpDialer implements Connection.Dialer {
   private final Resolver resolver;
   private final Supplier<SSLContext> tls;
   private final Threads threads;
-  private final int offset;
+  private final long salt;
 
   /** The index of the address that each name has used last. */
   private final Map<URI, Integer> turns = new ConcurrentHashMap<>();
 
   private final Map<URI, InetAddress[]> lastAddresses = new ConcurrentHashMap<>();
 
-  /** The offset chooses the first of a name's addresses, if those may be members. */
-  HttpDialer(Resolver resolver, Supplier<SSLContext> tls, Threads threads, int offset) {
+  /** The salt shuffles a name's addresses, if those may be members. 0 keeps their order. */
+  HttpDialer(Resolver resolver, Supplier<SSLContext> tls, Threads threads, long salt) {
     this.resolver = resolver;
     this.tls = tls;
     this.threads = threads;
-    this.offset = offset;
+    this.salt = salt;
   }
 
   @Override
-  public Connection open(URI endpoint, InetAddress address) {
-    return new HttpConnection(endpoint, address);
+  public Connection open(Address address) {
+    return new HttpConnection(address);
   }
 
   @Override
   public List<InetAddress> known(URI endpoint) {
-    return List.of(lastAddresses.getOrDefault(endpoint, new InetAddress[0]));
+    InetAddress[] all = lastAddresses.get(endpoint);
+    return all == null ? List.of() : ordered(List.of(all));
   }
 
   @Override
@@ -90,8 +95,10 @@ final class HttpDialer implements Connection.Dialer {
   private List<InetAddress> ordered(List<InetAddress> all) {
     Predicate<InetAddress> isPreferred = all.get(0).getClass()::isInstance;
     var ordered = new ArrayList<>(all.stream().filter(isPreferred).toList());
-    if (ordered.size() >= Search.MIN_DIRECT_ADDRESSES) {
-      Collections.rotate(ordered, offset);
+    if (salt != 0 && ordered.size() >= Cluster.MIN_DIRECT_ADDRESSES) {
+      // The rank of an address depends neither on the order of the answer nor on the others.
+      ordered.sort(
+          Comparator.comparingLong(it -> new SplittableRandom(salt ^ it.hashCode()).nextLong()));
     }
     ordered.addAll(all.stream().filter(isPreferred.negate()).toList());
     return ordered;
@@ -116,17 +123,24 @@ final class HttpDialer implements Connection.Dialer {
     return isResolved;
   }
 
-  private HttpClient build(URI endpoint, URI target) throws NoSuchAlgorithmException {
+  private HttpClient build(URI endpoint, URI target) throws GeneralSecurityException {
     boolean isSecure = "https".equals(endpoint.getScheme());
     // No step of an exchange blocks, and passing each to a pool would cost a third of a lock's CPU.
     var builder = HttpClient.newBuilder().executor(Runnable::run).connectTimeout(CONNECT_TIMEOUT);
     builder.proxy(HttpClient.Builder.NO_PROXY);
     builder.version(isSecure ? HttpClient.Version.HTTP_2 : HttpClient.Version.HTTP_1_1);
-    SSLContext own = tls.get();
-    SSLContext context = own == null ? SSLContext.getDefault() : own;
+    SSLContext context = isSecure ? tls.get() : unusedTls();
+    context = context == null ? SSLContext.getDefault() : context;
     builder.sslContext(
         target.equals(endpoint) ? context : NamedTls.of(context, endpoint.getHost()));
     return builder.build();
+  }
+
+  /** HttpClient would otherwise read the JVM's whole trust store, even without TLS. */
+  private static SSLContext unusedTls() throws GeneralSecurityException {
+    SSLContext context = SSLContext.getInstance("TLS");
+    context.init(null, new TrustManager[0], null);
+    return context;
   }
 
   /**
@@ -161,6 +175,19 @@ final class HttpDialer implements Connection.Dialer {
     return failure + (isUntrusted ? "; set ETCDCTL_CACERT to the cluster's CA" : "");
   }
 
+  private static Answer readStream(Body body, Connection.Listener listener)
+      throws IOException, InterruptedException {
+    for (String line = body.line(); line != null; line = body.line()) {
+      Json json = Json.parse(line);
+      if (!json.has("result")) {
+        return Answer.of(Answer.FAILED, line);
+      } else if (!listener.message(json.get("result"))) {
+        break;
+      }
+    }
+    return Answer.of(Answer.BROKEN, "the stream has ended");
+  }
+
   private record Client(HttpClient http, URI target, AutoCloseable closer) {}
 
   private final class HttpConnection implements Connection {
@@ -169,41 +196,42 @@ final class HttpDialer implements Connection.Dialer {
     private Client client;
     private boolean isClosed;
 
-    HttpConnection(URI endpoint, InetAddress address) {
-      this.endpoint = endpoint;
-      this.address = address;
+    HttpConnection(Address wanted) {
+      endpoint = wanted.endpoint();
+      address = wanted.ip();
     }
 
     @Override
-    public InetAddress address() {
-      return address;
+    public Address address() {
+      return new Address(endpoint, address);
     }
 
     @Override
-    public Answer send(Request request, Map<String, String> headers) throws InterruptedException {
-      try {
+    public Answer send(Request request, Listener listener) throws InterruptedException {
+      try (var body = new Body(listener)) {
         Client ready = client();
         var post = HttpRequest.newBuilder(ready.target.resolve(request.route().path));
         post.POST(HttpRequest.BodyPublishers.ofString(request.body()));
-        post.timeout(Duration.ofSeconds((long) (request.waitSeconds() + Timing.MAX_ANSWER)));
+        double limit = Math.min(listener.maxSilence(), Timing.MAX_ANSWER);
+        post.timeout(Duration.ofNanos(Clock.nanos(limit)));
         post.header("Content-Type", "application/json");
-        headers.forEach(post::header);
+        request.headers().forEach((name, values) -> values.forEach(it -> post.header(name, it)));
         // sendAsync would need the common pool, which the application may fill.
-        var response = ready.http.send(post.build(), HttpResponse.BodyHandlers.ofString());
-        String cluster = response.headers().firstValue(Request.CLUSTER).orElse("");
-        boolean isChecked =
-            response.headers().firstValue("grpc-metadata-holdfast-fence-checked").isPresent();
-        return new Answer(
-            response.statusCode(),
-            response.body(),
-            Json.parse(response.body()),
-            cluster,
-            isChecked);
+        HttpResponse<Body> response = ready.http.send(post.build(), head -> body);
+        if (response.statusCode() == 200 && request.route().isStream()) {
+          return readStream(body, listener);
+        }
+        var headers = new HashMap<String, String>();
+        response
+            .headers()
+            .map()
+            .forEach((name, values) -> headers.put(name.toLowerCase(Locale.ROOT), values.get(0)));
+        return Answer.of(response.statusCode(), body.rest(), headers);
       } catch (ConnectException
           | HttpConnectTimeoutException
           | UnknownHostException
           | URISyntaxException
-          | NoSuchAlgorithmException unsent) {
+          | GeneralSecurityException unsent) {
         return Answer.of(Answer.UNDONE, describe(unsent));
       } catch (IOException | UncheckedIOException broken) {
         return Answer.of(Answer.BROKEN, describe(broken));
@@ -212,7 +240,7 @@ final class HttpDialer implements Connection.Dialer {
 
     /** The first request is alone on its connection, but the close can come at any time. */
     private synchronized Client client()
-        throws IOException, URISyntaxException, NoSuchAlgorithmException, InterruptedException {
+        throws IOException, URISyntaxException, GeneralSecurityException, InterruptedException {
       if (isClosed) {
         throw new ConnectException("the connection was given up");
       }
@@ -230,15 +258,12 @@ final class HttpDialer implements Connection.Dialer {
     private URI choose() throws UnknownHostException, URISyntaxException, InterruptedException {
       boolean isResolved = refresh(endpoint);
       List<InetAddress> all = known(endpoint);
-      List<InetAddress> ordered = ordered(all);
-      if (address == null) {
+      if (address == null || !all.contains(address)) {
         int turn =
             turns.compute(endpoint, (it, last) -> last == null ? 0 : (last + 1) % all.size());
-        address = ordered.get(turn);
-      } else {
-        turns.put(endpoint, ordered.indexOf(address));
+        address = all.get(turn);
       }
-      if (isResolved && address.equals(all.get(0))) {
+      if (isResolved && address.equals(lastAddresses.get(endpoint)[0])) {
         return endpoint;
       }
       String host = address.getHostAddress();

@@ -1,7 +1,9 @@
 package holdfast.client;
 
-import java.util.Arrays;
-import java.util.Objects;
+import java.net.URI;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
 
 /**
  * Decides which cluster is the client's. One foreign member costs no lock. The cluster counts as
@@ -33,56 +35,82 @@ final class Identity {
     }
   }
 
-  private final Streak[] streaks;
-  private Home home;
-  private double homeSeenAt = Clock.LONG_AGO;
+  private final Map<URI, Streak> streaks = new HashMap<>();
+  private volatile Home home;
+  private volatile double homeSeenAt = Clock.LONG_AGO;
+  private volatile boolean hasStray;
+  private volatile boolean isInquiring;
+  private volatile boolean isAttached;
 
-  Identity(String name, int addresses) {
-    home = new Home(name, 0);
-    streaks = new Streak[addresses];
-  }
-
-  synchronized Home home() {
+  /** Null until a census has settled it. */
+  Home home() {
     return home;
   }
 
-  /** Whether most addresses have lately named only other clusters. */
-  synchronized boolean isInquiring() {
-    return Arrays.stream(streaks).filter(Objects::nonNull).count() > streaks.length / 2;
+  void settle(String name) {
+    home = new Home(name, 0);
   }
 
-  synchronized void served(double now) {
-    Arrays.fill(streaks, null);
+  /** Whether an endpoint has lately named another cluster. */
+  boolean hasStray() {
+    return hasStray;
+  }
+
+  /** Whether most endpoints have lately named only other clusters. */
+  boolean isInquiring() {
+    return isInquiring;
+  }
+
+  /** A session that is attached proves that its cluster exists. */
+  void noteAttached(boolean isAttachedNow) {
+    isAttached = isAttachedNow;
+  }
+
+  void served(double now) {
     homeSeenAt = now;
+    if (hasStray) {
+      forget();
+    }
   }
 
-  /** Notes the cluster that an address has named. An error has an empty name. */
-  synchronized News observe(int address, String name, double now) {
-    if (name.equals(home.name)) {
-      homeSeenAt = now;
-    }
-    if (name.isEmpty() || name.equals(home.name)) {
-      streaks[address] = null;
-      return News.NONE;
-    }
-    Streak before = streaks[address];
-    if (before == null || !before.name.equals(name)) {
-      streaks[address] = new Streak(name, 1, now, now);
-      return News.STRAY;
-    }
-    if (now - before.latest > MAX_GAP) {
-      streaks[address] = new Streak(name, 1, now, now);
-      return News.NONE;
-    }
-    streaks[address] = new Streak(name, before.answers + 1, before.since, now);
-    long proofs = Arrays.stream(streaks).filter(it -> it != null && it.proves(name)).count();
-    if (proofs <= streaks.length / 2) {
-      return News.NONE;
+  /** Notes the cluster that one of the endpoints has named. An error has an empty name. */
+  synchronized News observe(URI endpoint, String name, List<URI> endpoints, double now) {
+    News news = note(endpoint, name, now);
+    streaks.keySet().retainAll(endpoints);
+    hasStray = !streaks.isEmpty();
+    isInquiring = streaks.size() > endpoints.size() / 2 && !isAttached;
+    long proofs = streaks.values().stream().filter(it -> it.proves(name)).count();
+    if (proofs <= endpoints.size() / 2 || isAttached) {
+      return news;
     }
     // While both clusters answer, other clients may still take locks in the old one.
     boolean follows = now - homeSeenAt >= MIN_SECONDS;
     home = new Home(follows ? name : home.name, home.generation + 1);
-    Arrays.fill(streaks, null);
+    forget();
     return News.REPLACED;
+  }
+
+  private News note(URI endpoint, String name, double now) {
+    if (name.equals(home.name)) {
+      homeSeenAt = now;
+    }
+    Streak before = streaks.remove(endpoint);
+    if (name.isEmpty() || name.equals(home.name)) {
+      return News.NONE;
+    }
+    boolean isKnown = before != null && before.name.equals(name);
+    boolean continues = isKnown && now - before.latest <= MAX_GAP && !isAttached;
+    streaks.put(
+        endpoint,
+        continues
+            ? new Streak(name, before.answers + 1, before.since, now)
+            : new Streak(name, 1, now, now));
+    return isKnown ? News.NONE : News.STRAY;
+  }
+
+  private synchronized void forget() {
+    streaks.clear();
+    hasStray = false;
+    isInquiring = false;
   }
 }

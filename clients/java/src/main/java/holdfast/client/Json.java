@@ -1,6 +1,5 @@
 package holdfast.client;
 
-import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.stream.Collectors.joining;
 
 import java.math.BigDecimal;
@@ -55,8 +54,21 @@ record Json(Object value) {
     return has(name) ? get(name).value.toString() : "";
   }
 
-  String base64(String name) {
-    return new String(Base64.getDecoder().decode(text(name)), UTF_8);
+  boolean isSet(String name) {
+    return Boolean.TRUE.equals(get(name).value);
+  }
+
+  byte[] bytes(String name) {
+    return get(name).bytes();
+  }
+
+  byte[] bytes() {
+    return Base64.getDecoder().decode(value == null ? "" : value.toString());
+  }
+
+  /** Bytes that are a key or a name. */
+  String name(String name) {
+    return Utf8.decodeKey(bytes(name));
   }
 
   /** It may be written as a string. */
@@ -131,7 +143,11 @@ record Json(Object value) {
     }
 
     private String string() {
-      var string = new StringBuilder();
+      int start = at;
+      while (text.charAt(at) != '"' && text.charAt(at) != '\\') {
+        at++;
+      }
+      var string = new StringBuilder(at - start).append(text, start, at);
       for (char c = next(); c != '"'; c = next()) {
         string.append(c == '\\' ? escaped() : c);
       }

@@ -1,365 +1,212 @@
 package holdfast.client;
 
-import holdfast.client.Answer.Verdict;
-import holdfast.client.Identity.Home;
-import java.net.URI;
+import holdfast.client.Answer.Failure;
 import java.util.ArrayList;
-import java.util.HashMap;
 import java.util.List;
-import java.util.Map;
-import java.util.Optional;
 import java.util.concurrent.CountDownLatch;
-import java.util.concurrent.ExecutionException;
-import java.util.concurrent.FutureTask;
-import java.util.function.Consumer;
-import java.util.function.DoubleSupplier;
+import java.util.concurrent.locks.ReentrantLock;
 
 /**
- * Keeps a member for requests, and searches for another one when that fails, once for all of them.
- * The threads that want to send drive the search, so an idle client makes no connections.
- *
- * <p>Each request runs on a thread of the client, so an interrupt of its caller reaches no socket.
- * A link gets a password only after its first socket has named the client's cluster. HttpClient
- * opens further sockets to that address without the question. Each request names the cluster, so a
- * foreign member there receives the password, but does nothing.
+ * Keeps a member for the calls outside the session, for as long as that serves. One {@link Check}
+ * at a time decides for all of them, and runs only while a call waits for it, so an idle client
+ * makes no connections.
  */
 final class Lane {
   /** Further requests get a further link, because nginx allows only 128 streams on one. */
   private static final int MAX_STREAMS = 100;
 
+  /** Callers that wait confirm their interest more often. */
+  private static final double INTEREST = 3 * Clock.SLICE;
+
   private final Cluster cluster;
-  private final String purpose;
   private final Clock clock;
-  private final List<URI> endpoints;
-  private final DoubleSupplier stopAt;
-  private final Search search;
-  private final Optional<Failback> failback;
   private final Signal changed = new Signal();
+
+  /** A monitor would pin a virtual thread that starts a check. */
+  private final ReentrantLock lock = new ReentrantLock();
+
+  /** All lead to the same address. */
   private final List<Link> links = new ArrayList<>();
-  private final List<Exchange> probes = new ArrayList<>();
 
-  /** Links whose members have only refused, by address. The search uses them again. */
-  private final Map<Integer, Link> refusing = new HashMap<>();
+  /** The member that was given up without a successor, or null. */
+  private Address givenUp;
 
-  private String trouble = "no response";
-  private boolean isDisconnected;
-  private boolean isClosed;
+  private boolean isChecking;
+  private boolean isDoubted;
+  private volatile boolean hasFailed;
+  private volatile boolean isClosed;
+  private volatile double wantedUntil;
 
-  /** The purpose names its requests in the log. */
-  private Lane(Cluster cluster, String purpose, DoubleSupplier stopAt, boolean returns) {
-    this.purpose = purpose;
+  /** Why the endpoints are of no use, or null. */
+  private volatile Answer refusal;
+
+  Lane(Cluster cluster) {
     this.cluster = cluster;
-    this.stopAt = stopAt;
     clock = cluster.context.clock();
-    endpoints = cluster.context.settings().endpoints;
-    search = new Search(endpoints.size());
-    failback = returns ? Optional.of(new Failback(cluster, this::adopt)) : Optional.empty();
-  }
-
-  /** It stays with a member for as long as that serves. */
-  static Lane forCalls(Cluster cluster) {
-    return new Lane(cluster, "calls", () -> Clock.NEVER, false);
   }
 
   /**
-   * It returns to the preferred member. The supplier gives the time at which the first work that
-   * depends on this lane must stop.
+   * Returns a link, which the caller must release, or null at that time. Meanwhile, the check can
+   * end the wait by throwing.
    */
-  static Lane forRenewals(Cluster cluster, DoubleSupplier stopAt) {
-    return new Lane(cluster, "renewals", stopAt, true);
-  }
-
-  /**
-   * Sends the request if there is a member. Otherwise it searches for a moment, and returns null.
-   *
-   * @param then gets the exchange on its thread, unless that is aborted
-   */
-  Exchange trySend(Request request, Home home, double until, Consumer<Exchange> then)
-      throws InterruptedException {
-    CountDownLatch change;
-    double dueAt;
-    synchronized (this) {
-      Link link = usableLink();
-      if (link != null) {
-        return start(link, request, home, then);
+  Link take(double until, Runnable check) throws InterruptedException {
+    Answer earlier = refusal;
+    while (true) {
+      CountDownLatch change = changed.next();
+      Link link = tryTake();
+      if (link != null || clock.now() >= until) {
+        return link;
       }
-      reportOutage();
-      search
-          .begin(clock.now(), stopAt.getAsDouble(), cluster.timing)
-          .ifPresent(address -> probe(address, home));
-      change = changed.next();
-      dueAt = search.dueAt();
-    }
-    clock.awaitBriefly(change, Math.min(until, dueAt));
-    return null;
-  }
-
-  synchronized void endPauseBy(double time) {
-    if (search.endPauseBy(time)) {
-      changed.fire();
+      clock.awaitBriefly(change, until);
+      check.run();
+      Answer latest = refusal;
+      if (isNew(latest, earlier)) {
+        throw latest.toException();
+      }
     }
   }
 
-  /** The latest failure, for messages. */
-  synchronized String trouble() {
-    return trouble;
+  /** A call has waited long at this link. Repeat this while it waits for the result. */
+  void suspect(Link link) {
+    lock.lock();
+    try {
+      if (links.contains(link)) {
+        check();
+      }
+    } finally {
+      lock.unlock();
+    }
+  }
+
+  void served() {
+    hasFailed = false;
+  }
+
+  /** The member gets one more chance if it passes a check, unless it lacks the route. */
+  void failed(Link link, Answer answer) {
+    lock.lock();
+    try {
+      if (!links.contains(link) || isDoubted || answer.isOverload() || answer.isTokenRefused()) {
+        return;
+      }
+      boolean isHopeless = hasFailed || answer.isUnrouted();
+      hasFailed = !isHopeless;
+      isDoubted = !isHopeless;
+      if (isHopeless) {
+        givenUp = link.address();
+        abandonLinks();
+      }
+    } finally {
+      lock.unlock();
+    }
   }
 
   /** Each connection ends with its last request. */
-  synchronized void close() {
-    isClosed = true;
-    dropLinks();
-  }
-
-  private void dropLinks() {
-    endSearch();
-    var open = List.copyOf(links);
-    links.clear();
-    open.forEach(this::closeIfUnused);
-  }
-
-  private Link usableLink() {
-    return links.stream().filter(it -> it.requests < MAX_STREAMS).findFirst().orElse(null);
-  }
-
-  /** A wait without a limit has no error that could show an outage. */
-  private void reportOutage() {
-    if (!isDisconnected && links.isEmpty() && search.isOutage(clock.now())) {
-      isDisconnected = true;
-      String text = "no member serves this client's %s, and it keeps trying: %s";
-      cluster.context.threads().warn("disconnected", text.formatted(purpose, trouble));
-    }
-  }
-
-  private void reportService(Link link) {
-    if (isDisconnected) {
-      isDisconnected = false;
-      String text = endpoints.get(link.address) + " serves this client's " + purpose + " again";
-      cluster.context.threads().warn("connected", text);
-    }
-  }
-
-  private void probe(int address, Home home) {
-    // Behind a proxy, a silent member of the client's cluster may take turns with a foreign one.
-    probes.forEach(silent -> cluster.identity.observe(silent.link.address, "", clock.now()));
-    Link link = refusing.remove(address);
-    if (link == null) {
-      link = new Link(address, cluster.context.dialer().open(endpoints.get(address)));
-    }
-    boolean isStarted = false;
+  void close() {
+    lock.lock();
     try {
-      probes.add(start(link, Request.QUESTION, home, it -> {}));
-      isStarted = true;
-    } finally {
-      // The process may be unable to start a thread.
-      if (!isStarted) {
-        search.ended(address);
-      }
-    }
-  }
-
-  private Exchange start(Link link, Request request, Home home, Consumer<Exchange> then) {
-    var exchange = new Exchange(link, request, home, then);
-    cluster.context.threads().execute(exchange.task);
-    link.requests++;
-    return exchange;
-  }
-
-  /** The answer is null if the exchange was aborted. */
-  private synchronized void finish(Exchange exchange, Answer answer) {
-    Link link = exchange.link;
-    link.requests--;
-    boolean isProbe = probes.remove(exchange);
-    if (isProbe) {
-      search.ended(link.address);
-    }
-    if (answer != null && !isClosed) {
-      if (isProbe) {
-        probed(link, answer);
-      } else if (exchange.verdict() == Verdict.SERVED) {
-        served(link, clock.now() - exchange.sentAt - exchange.request.waitSeconds());
-      } else if (links.contains(link)) {
-        refused(link, answer, exchange.verdict());
-      }
-    }
-    closeIfUnused(link);
-    changed.fire();
-  }
-
-  private void probed(Link link, Answer answer) {
-    cluster.observe(link.address, answer);
-    if (!answer.cluster().equals(cluster.identity.home().name())) {
-      failed(link, answer.message());
-    } else if (usableLink() == null) {
-      links.add(link);
-      failback.ifPresent(Failback::moved);
-    }
-  }
-
-  private void served(Link link, double took) {
-    cluster.identity.served(clock.now());
-    // A late answer that comes before another member ends the search.
-    if (link.isLate && links.isEmpty()) {
-      links.add(link);
-    }
-    link.isLate = false;
-    link.hasMetWrongMember = false;
-    if (links.contains(link) && usableLink() != null) {
-      reportService(link);
-      endSearch();
-    }
-    // Further links only take the requests for which the first has no stream.
-    if (links.indexOf(link) == 0) {
-      failback.ifPresent(it -> it.served(link.address, link.connection, took));
-    }
-  }
-
-  /** Sends further requests to the preferred member. Those that are open continue. */
-  private synchronized void adopt(Connection preferred) {
-    if (isClosed) {
-      preferred.close();
-      return;
-    }
-    dropLinks();
-    links.add(new Link(0, preferred));
-    search.returned();
-    failback.ifPresent(Failback::moved);
-    changed.fire();
-  }
-
-  private void refused(Link link, Answer answer, Verdict verdict) {
-    cluster.observe(link.address, answer);
-    boolean isDirect = endpoints.size() >= Search.MIN_DIRECT_ADDRESSES;
-    boolean isWrongMember = verdict == Verdict.NOT_HOLDFAST || !answer.cluster().isEmpty();
-    // A proxy that takes turns could give each question to one member, and each request to another.
-    if (!isDirect && isWrongMember && !link.hasMetWrongMember) {
-      link.hasMetWrongMember = true;
-      return;
-    }
-    links.remove(link);
-    boolean isFromOwnMember = answer.json().has("error") && answer.cluster().isEmpty();
-    if (isFromOwnMember && isDirect) {
-      refusing.putIfAbsent(link.address, link);
-    }
-    failed(link, answer.message());
-  }
-
-  private void failed(Link link, String why) {
-    trouble = endpoints.get(link.address) + ": " + why;
-    search.failed(clock.now(), stopAt.getAsDouble(), cluster.timing, Math.random());
-    if (cluster.identity.isInquiring()) {
-      search.endPauseBy(clock.now() + Identity.INQUIRY_PAUSE);
-    }
-  }
-
-  private synchronized void giveUp(Link link) {
-    if (links.remove(link)) {
-      link.isLate = true;
-      failed(link, "no response in time");
-      closeIfUnused(link);
+      isClosed = true;
+      abandonLinks();
       changed.fire();
+    } finally {
+      lock.unlock();
     }
   }
 
-  private void endSearch() {
-    search.served();
-    List.copyOf(probes).forEach(Exchange::abort);
-    var kept = List.copyOf(refusing.values());
-    refusing.clear();
-    kept.forEach(this::closeIfUnused);
+  @SuppressWarnings("PMD.CompareObjectsWithEquals") // A further census may fail in the same way.
+  private static boolean isNew(Answer latest, Answer earlier) {
+    return latest != earlier;
   }
 
-  private void closeIfUnused(Link link) {
-    if (link.requests == 0 && !links.contains(link) && !refusing.containsValue(link)) {
-      link.connection.close();
-    }
-  }
-
-  private static final class Link {
-    final int address;
-    final Connection connection;
-    int requests;
-    boolean isLate;
-    boolean hasMetWrongMember;
-
-    Link(int address, Connection connection) {
-      this.address = address;
-      this.connection = connection;
-    }
-  }
-
-  /** One request at one member. */
-  final class Exchange {
-    final Request request;
-    final Home home;
-    final double sentAt = clock.now();
-    final CountDownLatch ended = new CountDownLatch(1);
-    private final Link link;
-    private final FutureTask<Answer> task;
-    private volatile Answer answer;
-
-    private Exchange(Link link, Request request, Home home, Consumer<Exchange> then) {
-      this.link = link;
-      this.request = request;
-      this.home = home;
-      task =
-          new FutureTask<>(this::send) {
-            @Override
-            protected void done() {
-              end(then);
-            }
-          };
-    }
-
-    /** Null until it has ended, and if it was aborted. */
-    Answer answer() {
-      return answer;
-    }
-
-    Verdict verdict() {
-      return answer.verdict(request.route());
-    }
-
-    URI endpoint() {
-      return endpoints.get(link.address);
-    }
-
-    /** Further requests go to another member. This one continues. */
-    void markLate() {
-      if (answer == null) {
-        giveUp(link);
+  private Link tryTake() {
+    lock.lock();
+    try {
+      if (isClosed) {
+        throw Holds.closed();
       }
-    }
-
-    /** Hangs up, unless the exchange has ended. */
-    void abort() {
-      task.cancel(true);
-    }
-
-    private Answer send() throws InterruptedException {
-      return request.route() == Request.Route.QUESTION
-          ? link.connection.send(request, request.headers())
-          : cluster.send(link.connection, request, home);
-    }
-
-    private void end(Consumer<Exchange> then) {
-      try {
-        answer = task.isCancelled() ? null : Threads.uninterruptibly(this::result);
-        finish(this, answer);
-        if (answer != null) {
-          then.accept(this);
+      isDoubted |= !links.isEmpty() && cluster.stalls.concerns(links.get(0));
+      if (links.isEmpty() || isDoubted) {
+        check();
+        return null;
+      }
+      for (Link link : links) {
+        if (link.users() <= MAX_STREAMS) {
+          return link.retain();
         }
-      } finally {
-        ended.countDown();
       }
+      Link further = cluster.open(links.get(0).address());
+      links.add(further);
+      return further.retain();
+    } finally {
+      lock.unlock();
     }
+  }
 
-    private Answer result() throws InterruptedException {
-      try {
-        return task.get();
-      } catch (ExecutionException fault) {
-        return Answer.of(Answer.BROKEN, fault.getCause().toString());
-      }
+  private void check() {
+    wantedUntil = clock.now() + INTEREST;
+    if (!isChecking) {
+      Link own = links.isEmpty() ? null : links.get(0).retain();
+      Address from = givenUp;
+      isChecking = true;
+      cluster.context.threads().submit(() -> runCheck(own, from), () -> checkEnded(own));
     }
+  }
+
+  private Void runCheck(Link own, Address from) throws InterruptedException {
+    try {
+      cluster.discover();
+    } catch (Failure unknown) {
+      if (!unknown.answer.isOutage()) {
+        refusal = unknown.answer;
+      }
+      return null;
+    }
+    Address first =
+        from == null
+            ? Check.firstFrom(cluster, cluster.attachedAt, 0)
+            : Check.firstFrom(cluster, from, 1);
+    var check = own == null ? new Check(cluster, first) : new Check(cluster, own, Request.PROBE);
+    Link winner =
+        check.run(
+            () -> !isClosed && clock.now() < wantedUntil && (own == null || !own.isAbandoned()));
+    if (winner != null) {
+      adopt(winner);
+    }
+    return null;
+  }
+
+  private void adopt(Link winner) {
+    lock.lock();
+    try {
+      isDoubted = false;
+      if (isClosed || links.contains(winner) || winner.isAbandoned()) {
+        winner.release();
+        return;
+      }
+      abandonLinks();
+      links.add(winner);
+      hasFailed = false;
+      givenUp = null;
+    } finally {
+      lock.unlock();
+    }
+  }
+
+  private void checkEnded(Link own) {
+    lock.lock();
+    try {
+      isChecking = false;
+      if (own != null) {
+        own.release();
+      }
+      changed.fire();
+    } finally {
+      lock.unlock();
+    }
+  }
+
+  private void abandonLinks() {
+    links.forEach(Link::abandon);
+    links.clear();
   }
 }

@@ -28,7 +28,7 @@ public final class Once {
   /** Limits the attempts of all callers together. The default is 3, and 1 means at most once. */
   public Once attempts(long attempts) {
     Settings.require(
-        attempts >= 1 && attempts < OnceCall.UNLIMITED, "attempts must be at least 1, and finite");
+        attempts >= 1 && attempts <= OnceCall.MAX_NUMBER, "attempts must be from 1 to 2^32 - 1");
     return with(attempts, terms.maxWait(), terms.retryPause(), terms.retention());
   }
 
@@ -39,7 +39,7 @@ public final class Once {
 
   /** Limits the wait for the lock. The default is a little more than an hour for each attempt. */
   public Once waitAtMost(Duration wait) {
-    Settings.require(!wait.isNegative(), "the wait must be 0 seconds or more");
+    Settings.limit(wait);
     return with(terms.attempts(), wait, terms.retryPause(), terms.retention());
   }
 
@@ -100,6 +100,7 @@ public final class Once {
   }
 
   private Once with(long attempts, Duration wait, double retryPause, double retention) {
+    Settings.require(retention <= OnceCall.MAX_NUMBER, "the retention must be below 2^32 seconds");
     return new Once(
         core, new OnceCall.Terms(terms.name(), terms.id(), attempts, wait, retryPause, retention));
   }

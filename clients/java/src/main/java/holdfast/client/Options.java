@@ -29,6 +29,17 @@ public final class Options {
     // Null stands for each default.
   }
 
+  /** Returns these options for the member of a test, which has neither TLS nor logins. */
+  Options forTestMember(String endpoint) {
+    return new Options()
+        .endpoints(endpoint)
+        .ttl(ttl)
+        .grace(grace)
+        .timeout(timeout)
+        .watchdog(watchdog)
+        .owner(owner);
+  }
+
   /** All members, as HOST:PORT or URLs. The default is ETCDCTL_ENDPOINTS, or 127.0.0.1:2379. */
   public Options endpoints(String... endpoints) {
     this.endpoints = endpoints == null ? null : List.of(endpoints);
@@ -44,7 +55,8 @@ public final class Options {
   }
 
   /**
-   * The locks of a dead process are free after this time, in whole seconds. The default is 30 s.
+   * The locks of a dead process are free after this time, in whole seconds. By default the cluster
+   * chooses, usually 30 s.
    */
   public Options ttl(Duration ttl) {
     this.ttl = ttl;

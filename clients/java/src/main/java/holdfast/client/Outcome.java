@@ -1,6 +1,11 @@
 package holdfast.client;
 
+import java.util.Collections;
+import java.util.IdentityHashMap;
+import java.util.Optional;
+import java.util.Set;
 import java.util.concurrent.Callable;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.CompletionStage;
 import java.util.concurrent.ExecutionException;
@@ -52,12 +57,31 @@ record Outcome<T>(T value, Throwable failure) {
     }
   }
 
+  /** The library's error for an outage, if that is the failure or one of its causes. */
+  Optional<Throwable> outage() {
+    Set<Throwable> seen = Collections.newSetFromMap(new IdentityHashMap<>());
+    for (Throwable it = failure; it instanceof Exception && seen.add(it); it = it.getCause()) {
+      if (it instanceof HoldfastException.Unavailable) {
+        return Optional.of(it);
+      }
+    }
+    return Optional.empty();
+  }
+
   /** Replaces the outcome by a stop, which keeps the work's failure as its cause. */
   Outcome<T> stoppedBy(Exception stop) {
     if (failure instanceof Error || stop.getClass().isInstance(failure)) {
       return this;
     }
     return new Outcome<>(null, stop.initCause(failure));
+  }
+
+  void passTo(CompletableFuture<T> result) {
+    if (failure == null) {
+      result.complete(value);
+    } else {
+      result.completeExceptionally(failure);
+    }
   }
 
   /** Returns the value, or throws the failure unchanged. The work has declared it as {@code E}. */

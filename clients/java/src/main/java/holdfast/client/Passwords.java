@@ -16,6 +16,7 @@ final class Passwords {
   private double pause;
   private double newestPausedUntil = Clock.LONG_AGO;
   private double refusedSince = Clock.NEVER;
+  private double allPausedUntil = Clock.LONG_AGO;
 
   Passwords(String first, boolean canChange) {
     this.canChange = canChange;
@@ -27,6 +28,7 @@ final class Passwords {
       newest = password;
       pause = 0;
       newestPausedUntil = Clock.LONG_AGO;
+      allPausedUntil = Clock.LONG_AGO;
     }
   }
 
@@ -35,23 +37,42 @@ final class Passwords {
     return refusedSince < Clock.NEVER;
   }
 
-  /** The passwords for one request, in the order in which to try them. */
-  synchronized List<String> candidates(double now) {
-    String trimmed = canChange ? newest.replaceFirst("[ \t]+$", "") : newest;
-    String last = working == null ? newest : working;
-    boolean prefersLast = now < newestPausedUntil || last.equals(trimmed);
-    return Stream.of(prefersLast ? last : newest, newest, trimmed, last).distinct().toList();
+  /** Checking a password is expensive, so refused ones are tried ever more rarely. */
+  synchronized boolean isPaused(double now) {
+    return now < allPausedUntil;
   }
 
-  /**
-   * Notes what a request has found. Returns whether that is a new refusal of the file's password.
-   */
+  /** Whether the file has a password that was not yet accepted, and whose next try is due. */
+  synchronized boolean isSwitchDue(double now) {
+    return working != null && !newest().contains(working) && now >= newestPausedUntil;
+  }
+
+  /** The forms of the latest password. An editor may have left spaces behind that of a file. */
+  synchronized List<String> newest() {
+    String trimmed = canChange ? newest.replaceFirst("[ \t]+$", "") : newest;
+    return Stream.of(newest, trimmed).distinct().toList();
+  }
+
+  /** The passwords for one login, in the order in which to try them. */
+  synchronized List<String> candidates(double now) {
+    String last = working == null ? newest : working;
+    boolean prefersLast = now < newestPausedUntil || newest().contains(last);
+    return Stream.of(List.of(prefersLast ? last : newest), newest(), List.of(last))
+        .flatMap(List::stream)
+        .distinct()
+        .toList();
+  }
+
+  /** Notes what a login has found. Returns whether that is a new refusal of the file's password. */
   synchronized boolean accepted(String password, List<String> refused, double now) {
     working = password;
     refusedSince = Clock.NEVER;
-    boolean isOlder =
-        refused.contains(newest) && !password.equals(newest.replaceFirst("[ \t]+$", ""));
-    if (!isOlder || now < newestPausedUntil) {
+    return newestRefused(refused, now);
+  }
+
+  /** Returns whether these include a new refusal of the file's password. */
+  synchronized boolean newestRefused(List<String> refused, double now) {
+    if (!refused.containsAll(newest()) || now < newestPausedUntil) {
       return false;
     }
     pause = Math.min(Math.max(2 * pause, FIRST_PAUSE), MAX_PAUSE);
@@ -65,6 +86,11 @@ final class Passwords {
    */
   synchronized boolean allRefused(double now, double ttl) {
     refusedSince = Math.min(refusedSince, now);
-    return canChange && working != null && now < refusedSince + ttl;
+    boolean isOutage = canChange && working != null && now < refusedSince + ttl;
+    if (isOutage) {
+      double wait = Math.min(Math.max(now - refusedSince, FIRST_PAUSE), MAX_PAUSE);
+      allPausedUntil = Math.min(now + wait, refusedSince + ttl);
+    }
+    return isOutage;
   }
 }

@@ -1,31 +1,41 @@
 package holdfast.client;
 
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 
-/** A POST with a JSON body, which the member may keep waiting for {@code waitSeconds}. */
-record Request(Route route, String body, Map<String, String> headers, double waitSeconds) {
+/** A POST with a JSON body. A header can have several values. */
+record Request(Route route, String body, Map<String, List<String>> headers) {
   static final String CLUSTER = "holdfast-cluster";
 
-  /** Asks a member for the name of its cluster. It carries no password. */
-  static final Request QUESTION = new Request(Route.QUESTION, "", Map.of(CLUSTER, "?"), 0);
+  /** Asks a member for the name of its cluster. */
+  static final Request QUESTION = new Request(Route.QUESTION, Map.of()).with(CLUSTER, "?");
 
-  static final Request GREETING = new Request(Route.GREETING, Map.of("handles", List.of()));
+  /** Only a member with a quorum answers it. */
+  static final Request PROBE =
+      new Request(Route.PROBE, Map.of("key", new byte[1], "count_only", true));
 
   enum Route {
-    QUESTION("/v1/locks/renew", ""),
-    /** A renewal of no holds, which checks the login, and that the member has a leader. */
-    GREETING("/v1/locks/renew", "holds"),
-    RENEW("/v1/locks/renew", "holds"),
-    ACQUIRE("/v1/locks/acquire", "handle"),
-    CANCEL("/v1/locks/cancel", ""),
-    RELEASE("/v1/locks/release", ""),
-    /** A transaction, because a plain range cannot be fenced. */
-    GET("/v3/kv/txn", "responses"),
+    QUESTION("/holdfast.v1.Locks/Get", ""),
+    PROBE("/v3/kv/range", "header"),
+    LOGIN("/v3/auth/authenticate", "token"),
+    LISTEN("/holdfast.v1.Channels/Listen", ""),
+    SEND("/holdfast.v1.Channels/Send", ""),
+    REPORT("/holdfast.v1.Losses/Report", ""),
+    FOLLOW("/holdfast.v1.Changes/Follow", ""),
+    QUEUE("/holdfast.v1.Locks/Get", ""),
+    CANDIDATES("/holdfast.v1.Elections/Candidates", "header"),
+    BEGIN("/holdfast.v1.Jobs/Begin", ""),
+    RENEW("/holdfast.v1.Jobs/Renew", ""),
+    FINISH("/holdfast.v1.Jobs/Finish", ""),
+    OPEN_WRITER("/holdfast.v1.Keys/OpenWriter", "lease"),
+    REVOKE("/v3/lease/revoke", ""),
+    RANGE("/v3/kv/range", "header"),
+    TXN("/v3/kv/txn", "header"),
     PUT("/v3/kv/put", "header"),
     DELETE("/v3/kv/deleterange", "header"),
-    CANDIDATES("/holdfast.v1.Elections/Candidates", "header"),
-    PROCLAIM("/holdfast.v1.Elections/Proclaim", "header");
+    /** It refuses a range with a lock or a record of once. */
+    GUARDED_DELETE("/holdfast.v1.Keys/DeleteRange", "header");
 
     final String path;
 
@@ -37,13 +47,27 @@ record Request(Route route, String body, Map<String, String> headers, double wai
       this.proof = proof;
     }
 
-    /** A write is sent again only if it was certainly not processed. */
-    boolean isWrite() {
-      return this == PUT || this == DELETE || this == PROCLAIM;
+    /** Its response has one JSON object in each line. */
+    boolean isStream() {
+      return this == LISTEN || this == FOLLOW;
+    }
+
+    boolean needsLeader() {
+      return this != QUESTION && this != LOGIN && this != SEND;
     }
   }
 
   Request(Route route, Map<String, ?> fields) {
-    this(route, Json.write(fields), Map.of(), 0);
+    this(route, Json.write(fields), Map.of());
+  }
+
+  Request with(String header, String value) {
+    return with(Map.of(header, List.of(value)));
+  }
+
+  Request with(Map<String, List<String>> further) {
+    var all = new HashMap<>(headers);
+    all.putAll(further);
+    return new Request(route, body, all);
   }
 }

@@ -20,6 +20,8 @@ import java.util.OptionalDouble;
 /** The options, the variables and the defaults, combined and checked. */
 final class Settings {
   private static final long MAX_TTL = (1L << 32) - 1;
+  private static final long LEAST_DEFAULT_TTL = 10;
+  private static final long USUAL_DEFAULT_TTL = 30;
   private static final int DEFAULT_PORT = 2379;
   private static final String DEFAULT_ENDPOINT = "127.0.0.1:2379";
   private static final int MAX_OWNER_BYTES = 256;
@@ -30,7 +32,11 @@ final class Settings {
   /** The application has chosen that order. */
   final boolean isListed;
 
+  /** The TTL to ask for. */
   final long ttl;
+
+  /** The cluster may raise the TTL to its own default. */
+  final boolean isTtlOpen;
 
   /** By default it follows the granted TTL. */
   final OptionalDouble grace;
@@ -58,16 +64,17 @@ final class Settings {
   /** Throws {@link InvalidArgument}. */
   Settings(Options options, Map<String, String> variables) {
     this.variables = variables;
-    double askedTtl = positive("ttl", options.ttl, 30);
-    ttl = (long) askedTtl;
-    require(ttl == askedTtl && ttl <= MAX_TTL, "ttl must be whole seconds, below 2^32");
+    double limit = positive("ttl", options.ttl, USUAL_DEFAULT_TTL);
+    require(limit == Math.rint(limit) && limit <= MAX_TTL, "ttl must be whole seconds, below 2^32");
     grace =
         options.grace == null
             ? OptionalDouble.empty()
             : OptionalDouble.of(Clock.seconds(options.grace));
     require(
-        grace.orElse(0) >= 0 && grace.orElse(0) <= askedTtl / 2,
-        "grace must be from 0 to half of the ttl of " + ttl + " s");
+        grace.orElse(0) >= 0 && grace.orElse(0) <= limit / 2,
+        "grace must be from 0 to half of the ttl of " + (long) limit + " s");
+    isTtlOpen = options.ttl == null;
+    ttl = (long) (isTtlOpen ? Math.max(LEAST_DEFAULT_TTL, Math.ceil(2 * grace.orElse(0))) : limit);
     timeout = positive("timeout", options.timeout, 5);
 
     watchdog = positive("watchdog", options.watchdog, Clock.NEVER);
@@ -104,7 +111,7 @@ final class Settings {
         (cert == null) == (key == null),
         "set both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither");
     isListed = options.listedOrder == null ? asksForListed() : options.listedOrder;
-    endpoints = endpoints(options);
+    endpoints = endpoints(options.endpoints);
   }
 
   static void require(boolean isValid, String message) {
@@ -113,17 +120,21 @@ final class Settings {
     }
   }
 
+  /** Returns the seconds of a wait. */
+  static double limit(Duration wait) {
+    require(!wait.isNegative(), "the wait must be 0 seconds or more");
+    return Clock.seconds(wait);
+  }
+
   static double positive(String name, Duration given, double otherwise) {
     double seconds = given == null ? otherwise : Clock.seconds(given);
     require(seconds > 0, name + " must be more than 0 seconds");
     return seconds;
   }
 
-  private List<URI> endpoints(Options options) {
-    String listed =
-        options.endpoints == null
-            ? variable("ETCDCTL_ENDPOINTS")
-            : String.join(",", options.endpoints);
+  /** Checks and orders the given endpoints, or for null those of the environment. */
+  List<URI> endpoints(List<String> given) {
+    String listed = given == null ? variable("ETCDCTL_ENDPOINTS") : String.join(",", given);
     require(
         !listed.contains("@") && !Secrets.hasKnown(listed),
         "an endpoint must not contain credentials or a key: pass user and password");
@@ -131,8 +142,7 @@ final class Settings {
     boolean prefersTls =
         caCert != null || cert != null || List.of("0", "f", "false").contains(transport);
     var found = new ArrayList<URI>();
-    for (String text :
-        (options.endpoints == null && listed.isEmpty() ? DEFAULT_ENDPOINT : listed).split(",")) {
+    for (String text : (given == null && listed.isEmpty() ? DEFAULT_ENDPOINT : listed).split(",")) {
       if (!text.isBlank()) {
         found.add(endpoint(text.strip(), found.size() + 1, prefersTls ? "https://" : "http://"));
       }

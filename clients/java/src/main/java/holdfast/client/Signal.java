@@ -1,19 +1,19 @@
 package holdfast.client;
 
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.atomic.AtomicReference;
 
 /**
  * Announces changes of some state. Take {@link #next} before you read that state, and then wait.
  */
 final class Signal {
-  private CountDownLatch next = new CountDownLatch(1);
+  private final AtomicReference<CountDownLatch> next = new AtomicReference<>(new CountDownLatch(1));
 
-  synchronized CountDownLatch next() {
-    return next;
+  CountDownLatch next() {
+    return next.get();
   }
 
-  synchronized void fire() {
-    next.countDown();
-    next = new CountDownLatch(1);
+  void fire() {
+    next.getAndSet(new CountDownLatch(1)).countDown();
   }
 }

@@ -5,9 +5,9 @@ import java.util.regex.Pattern;
 
 /** Makes names, owners and reasons safe for terminals and logs. */
 final class Text {
-  /** These move the cursor, break the line or reorder it. */
+  /** These move the cursor, break the line, reorder it, or are half a surrogate pair. */
   private static final Pattern UNPRINTABLE =
-      Pattern.compile("[\\p{Cc}\\u061C\\u200E\\u200F\\u2028-\\u202E\\u2066-\\u2069]");
+      Pattern.compile("[\\p{Cc}\\p{Cs}\\u061C\\u200E\\u200F\\u2028-\\u202E\\u2066-\\u2069]");
 
   private Text() {}
 

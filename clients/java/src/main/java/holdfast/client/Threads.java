@@ -4,17 +4,24 @@ import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
 import java.lang.System.Logger.Level;
+import java.util.Map;
 import java.util.concurrent.ArrayBlockingQueue;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Executor;
+import java.util.concurrent.Future;
+import java.util.concurrent.FutureTask;
 import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.locks.LockSupport;
 import java.util.function.BooleanSupplier;
+import java.util.function.Supplier;
 
 /**
  * The client's own daemon threads. No task waits for another one or for a pool of the application.
- * Their number follows that of the running calls and releases.
+ * Their number follows that of the running calls and streams, and not that of the waits.
  */
 final class Threads implements Executor {
   private static final int IDLE_SECONDS = 60;
@@ -36,6 +43,8 @@ final class Threads implements Executor {
           Threads::daemon,
           new ThreadPoolExecutor.DiscardPolicy());
 
+  private final Map<String, System.Logger> loggers = new ConcurrentHashMap<>();
+
   interface Blocking<T> {
     T call() throws InterruptedException;
   }
@@ -49,10 +58,43 @@ final class Threads implements Executor {
     pool.execute(task);
   }
 
+  /** Runs the task, which a cancellation interrupts. */
+  <T> Future<T> submit(Callable<T> task) {
+    return submit(task, () -> {});
+  }
+
+  /** The last step follows the task in any case, or its cancellation at once. */
+  <T> Future<T> submit(Callable<T> task, Runnable last) {
+    var future =
+        new FutureTask<>(task) {
+          @Override
+          protected void setException(Throwable failure) {
+            if (failure instanceof RuntimeException || failure instanceof Error) {
+              warn("fault", "a task of the client has failed: " + failure);
+            }
+            super.setException(failure);
+          }
+
+          @Override
+          protected void done() {
+            last.run();
+          }
+        };
+    try {
+      pool.execute(future);
+    } catch (OutOfMemoryError noThread) {
+      warn("no_thread", "cannot start a thread: " + noThread.getMessage());
+      // The caller tries again at once.
+      LockSupport.parkNanos(PAUSE_AFTER_FAULT_NANOS);
+      future.cancel(false);
+    }
+    return future;
+  }
+
   /**
    * Repeats the step on a thread of its own. Neither an interrupt nor a lack of memory ends that.
    */
-  void repeat(String name, BooleanSupplier isOver, Step step) {
+  Thread repeat(String name, BooleanSupplier isOver, Step step) {
     Thread thread =
         daemon(
             () -> {
@@ -67,12 +109,31 @@ final class Threads implements Executor {
             });
     thread.setName(name);
     thread.start();
+    return thread;
+  }
+
+  void warn(String event, String text) {
+    log(Level.WARNING, event, () -> text);
   }
 
   /** Logs on another thread, so that a handler cannot delay a renewal. */
-  void warn(String event, String text) {
-    enqueue(
-        () -> System.getLogger("holdfast.client." + event).log(Level.WARNING, Text.escaped(text)));
+  void log(Level level, String event, Supplier<String> text) {
+    enqueue(() -> logger(event).log(level, () -> Text.escaped(text.get())));
+  }
+
+  /** Logs a frequent event, if that is wanted. The session's thread must not ask that. */
+  void trace(String event, Supplier<String> text) {
+    if (logger(event).isLoggable(Level.DEBUG)) {
+      log(Level.DEBUG, event, text);
+    }
+  }
+
+  private System.Logger logger(String event) {
+    // computeIfAbsent would start the application's logging inside a monitor.
+    if (!loggers.containsKey(event)) {
+      loggers.put(event, System.getLogger("holdfast.client." + event));
+    }
+    return loggers.get(event);
   }
 
   /** The latch opens when all earlier events are logged, unless their queue is full. */
@@ -94,6 +155,13 @@ final class Threads implements Executor {
   void close() {
     pool.setKeepAliveTime(1, NANOSECONDS);
     events.setKeepAliveTime(1, NANOSECONDS);
+  }
+
+  /** It opens when the future ends. */
+  static CountDownLatch latch(CompletableFuture<?> future) {
+    var done = new CountDownLatch(1);
+    future.whenComplete((value, failure) -> done.countDown());
+    return done;
   }
 
   /** Repeats a call that is interrupted, and restores the interrupt afterwards. */

@@ -5,7 +5,7 @@ record Timing(double grantedTtl) {
   static final double MIN_DELAY = 0.1;
   static final double MAX_DELAY = 10;
 
-  /** No request or connection gets more time than this, beyond its wait. */
+  /** No request or connection gets more time than this. */
   static final double MAX_ANSWER = 60;
 
   /** How long a healthy member takes at most, if no hold depends on it. */
@@ -18,29 +18,19 @@ record Timing(double grantedTtl) {
     return ttl() / 4;
   }
 
-  /** A renewal is late after this time. A member that was slow the last time gets more. */
-  double renewalPatience(double previousTook) {
-    return Math.max(ttl() / 6, Math.min(2 * previousTook, ttl() / 3));
+  /** A renewal is late after this time, if the previous one was quick. */
+  double answerLimit() {
+    return ttl() / 6;
   }
 
-  /** Any other request is late this long after its wait. */
-  double patience(double previousTook) {
-    return Math.max(Math.min(ttl() / 6, PROMPT), Math.min(2 * previousTook, ttl()));
+  /** A member that was slow the last time gets at least this long. */
+  double slowAnswerLimit(double previousTook, boolean hasHolds) {
+    return Math.min(2 * previousTook, hasHolds ? ttl() / 3 : MAX_ANSWER);
   }
 
-  /** A member that answers within this time is not overloaded. */
-  double promptAnswer() {
-    return Math.min(ttl() / 20, 1);
-  }
-
-  /** While all its attempts are silent, a holder adds one at each address this often at most. */
-  double redialInterval() {
-    return ttl() / 12;
-  }
-
-  /** A wait consists of polls of this length, so that a member that hangs is noticed. */
-  double poll() {
-    return Math.min(ttl() / 3, MAX_DELAY);
+  /** So shortly before the holds end, further attempts would only add load. */
+  double lastMoment() {
+    return ttl() / 40;
   }
 
   /**

@@ -4,7 +4,6 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import holdfast.client.HoldfastException.Unavailable;
 import java.net.InetAddress;
 import java.net.URI;
 import java.util.List;
@@ -31,13 +30,13 @@ class CensusTest {
     var connection =
         new Connection() {
           @Override
-          public Answer send(Request request, Map<String, String> headers) {
+          public Answer send(Request request, Listener listener) {
             return Answer.of(status, "cause");
           }
 
           @Override
-          public InetAddress address() {
-            return null;
+          public Address address() {
+            return new Address(URI.create(endpoint), null);
           }
 
           @Override
@@ -46,7 +45,7 @@ class CensusTest {
     var dialer =
         new Connection.Dialer() {
           @Override
-          public Connection open(URI member, InetAddress address) {
+          public Connection open(Address address) {
             return connection;
           }
 
@@ -62,12 +61,14 @@ class CensusTest {
         };
     var settings = new Settings(new Options().endpoints(endpoint), Map.of());
     var threads = new Threads();
-    var context = new Context(settings, new Credentials(settings), Clock.SYSTEM, threads, dialer);
+    var credentials = new Credentials(settings);
+    var cluster =
+        new Cluster(new Context(settings, credentials, Clock.SYSTEM, threads, dialer, Defect.NONE));
     try {
       // On a loaded machine, the time may be over before any question has failed.
       for (double seconds = 0.05; ; seconds *= 2) {
         double deadline = Clock.SYSTEM.now() + seconds;
-        var failure = assertThrows(Unavailable.class, () -> new Census(context).take(deadline));
+        var failure = assertThrows(Answer.Failure.class, () -> new Census(cluster).take(deadline));
         if (failure.getMessage().contains("cause")) {
           return failure.getMessage();
         }

@@ -7,7 +7,6 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import holdfast.client.HoldfastException.Closed;
-import holdfast.client.Request.Route;
 import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.ExecutionException;
@@ -42,8 +41,8 @@ class DrainTest extends Scene {
     mayReturn.release();
     assertClosed(leader);
     closing.result().get();
-    var results = seen(Route.RELEASE).stream().map(it -> it.body().text("result"));
-    assertEquals(List.of("", "succeeded", ""), results.toList());
+    assertEquals(List.of("SUCCEEDED"), results());
+    assertEquals(List.of("other", "job", "outer"), session.left());
   }
 
   @Test
@@ -111,7 +110,7 @@ class DrainTest extends Scene {
               client.closeAfter(LONG);
               return null;
             });
-    eventually(() -> !core.holds.admits(Thread.currentThread(), true));
+    eventually(() -> !core.holds.admits(Thread.currentThread(), Ticket.Role.LEADER));
     return closing;
   }
 

@@ -3,6 +3,7 @@ package holdfast.client;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 
+import holdfast.client.Connection.Listener;
 import java.io.IOException;
 import java.net.ConnectException;
 import java.net.InetAddress;
@@ -17,6 +18,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicBoolean;
 import org.junit.jupiter.api.Test;
@@ -33,7 +35,7 @@ class HttpDialerTest {
     }
     try (var member = listen()) {
       Connection connection = dial(member);
-      var call = Scene.start(() -> connection.send(Request.QUESTION, Map.of()));
+      var call = Scene.start(() -> connection.send(Request.QUESTION, Listener.NONE));
       try (Socket socket = member.accept()) {
         answer(socket);
         assertEquals("home", call.result().get().cluster());
@@ -47,14 +49,14 @@ class HttpDialerTest {
   void aCloseEndsAnIdleSocket() throws Exception {
     try (var member = listen()) {
       Connection connection = dial(member);
-      var call = Scene.start(() -> connection.send(Request.QUESTION, Map.of()));
+      var call = Scene.start(() -> connection.send(Request.QUESTION, Listener.NONE));
       try (Socket socket = member.accept()) {
         answer(socket);
         call.result().get();
         connection.close();
         awaitEnd(socket);
         // This also keeps the garbage collector from closing it.
-        assertEquals(Answer.UNDONE, connection.send(Request.QUESTION, Map.of()).status());
+        assertEquals(Answer.UNDONE, connection.send(Request.QUESTION, Listener.NONE).status());
       }
     }
   }
@@ -62,11 +64,48 @@ class HttpDialerTest {
   @Test
   void anInterruptHangsUp() throws Exception {
     try (var member = listen()) {
-      var call = Scene.start(() -> dial(member).send(Request.QUESTION, Map.of()));
+      var call = Scene.start(() -> dial(member).send(Request.QUESTION, Listener.NONE));
       try (Socket socket = member.accept()) {
         assertEquals('P', socket.getInputStream().read());
         call.thread().interrupt();
         awaitEnd(socket);
+      }
+    }
+  }
+
+  @Test
+  void aStreamJoinsItsChunksAndHangsUpAtAnInterruptOrASilence() throws Exception {
+    for (double maxSilence : List.of(Clock.NEVER, 1.0)) {
+      var messages = new LinkedBlockingQueue<String>();
+      var listener =
+          new Listener() {
+            private volatile double limit = Clock.NEVER;
+
+            @Override
+            public double maxSilence() {
+              return limit;
+            }
+
+            @Override
+            public boolean message(Json message) {
+              limit = maxSilence;
+              return messages.add(message.text("n"));
+            }
+          };
+      try (var member = listen()) {
+        var request = new Request(Request.Route.FOLLOW, Map.of());
+        var call = Scene.start(() -> dial(member).send(request, listener));
+        try (Socket socket = member.accept()) {
+          assertEquals('P', socket.getInputStream().read());
+          String head = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
+          String chunks = "a\r\n{\"result\":\r\n" + "9\r\n{\"n\":1}}\n\r\n";
+          socket.getOutputStream().write((head + chunks).getBytes(UTF_8));
+          assertEquals("1", messages.take());
+          if (Double.isInfinite(maxSilence)) {
+            call.thread().interrupt();
+          }
+          awaitEnd(socket);
+        }
       }
     }
   }
@@ -78,7 +117,7 @@ class HttpDialerTest {
     try (var member = listen()) {
       address = member.getLocalSocketAddress();
       connection = dial(member);
-      var call = Scene.start(() -> connection.send(Request.QUESTION, Map.of()));
+      var call = Scene.start(() -> connection.send(Request.QUESTION, Listener.NONE));
       try (Socket socket = member.accept()) {
         assertEquals('P', socket.getInputStream().read());
       }
@@ -87,7 +126,7 @@ class HttpDialerTest {
     // A child that this JVM has just started, such as Surefire's ps, keeps the listener open
     // briefly.
     Scene.eventually(() -> isRefused(address));
-    assertEquals(Answer.UNDONE, connection.send(Request.QUESTION, Map.of()).status());
+    assertEquals(Answer.UNDONE, connection.send(Request.QUESTION, Listener.NONE).status());
   }
 
   @Test
@@ -100,7 +139,10 @@ class HttpDialerTest {
       member.setSoTimeout(60_000);
       var endpoint = URI.create("http://localhost:" + member.getLocalPort());
       for (int connection = 0; connection < 2; connection++) {
-        var call = Scene.start(() -> dialer.open(endpoint).send(Request.QUESTION, Map.of()));
+        var call =
+            Scene.start(
+                () ->
+                    dialer.open(new Address(endpoint, null)).send(Request.QUESTION, Listener.NONE));
         try (Socket socket = member.accept()) {
           answer(socket);
           assertEquals("home", call.result().get().cluster());
@@ -120,22 +162,21 @@ class HttpDialerTest {
     try (var unused = new Socket()) {
       unused.bind(new InetSocketAddress(0));
       var endpoint = URI.create("http://localhost:" + unused.getLocalPort());
-      for (int offset = -3; offset < 3; offset++) {
+      for (long salt = 1; firsts.size() < 3; salt++) {
         var dialer =
             new HttpDialer(
-                host -> all.toArray(InetAddress[]::new), () -> null, new Threads(), offset);
+                host -> all.toArray(InetAddress[]::new), () -> null, new Threads(), salt);
         var used = new ArrayList<InetAddress>();
         for (int turn = 0; turn < 3; turn++) {
-          Connection connection = dialer.open(endpoint);
-          connection.send(Request.QUESTION, Map.of());
-          used.add(connection.address());
+          Connection connection = dialer.open(new Address(endpoint, null));
+          connection.send(Request.QUESTION, Listener.NONE);
+          used.add(connection.address().ip());
           connection.close();
         }
         assertEquals(Set.of(all.get(0), all.get(2), all.get(4)), Set.copyOf(used));
         firsts.add(used.get(0));
       }
     }
-    assertEquals(3, firsts.size());
   }
 
   private static boolean isRefused(SocketAddress address) {
@@ -153,7 +194,7 @@ class HttpDialerTest {
 
   private static Connection dial(ServerSocket member) {
     return new HttpDialer(InetAddress::getAllByName, () -> null, new Threads(), 0)
-        .open(URI.create("http://127.0.0.1:" + member.getLocalPort()));
+        .open(new Address(URI.create("http://127.0.0.1:" + member.getLocalPort()), null));
   }
 
   private static void answer(Socket socket) throws IOException {

@@ -18,75 +18,38 @@ import java.net.URI;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
-import java.util.OptionalInt;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 
 /** The parts without I/O. */
 class RulesTest {
-  private static final Timing TIMING = new Timing(30);
+  private static final List<URI> ENDPOINTS =
+      Stream.of("a", "b", "c").map(it -> URI.create("http://" + it)).toList();
 
-  @Test
-  void fiveMinutesOfOutageCostFewAttempts() {
-    var search = new Search(3);
-    int attempts = 0;
-    for (double now = 0; now < 300; now = Math.max(now, search.dueAt())) {
-      search.ended(search.begin(now, Clock.NEVER, TIMING).orElseThrow());
-      search.failed(now, Clock.NEVER, TIMING, 0);
-      attempts++;
-    }
-    // Eight rounds until the pause is 10 s.
-    assertEquals(3 * (8 + 29), attempts);
-  }
+  private final Identity identity = new Identity();
 
-  @Test
-  void attemptsOverlapSoonerAsTheStopApproaches() {
-    var search = new Search(3);
-    assertEquals(OptionalInt.of(0), search.begin(0, 9, TIMING));
-    assertEquals(OptionalInt.empty(), search.begin(2.9, 9, TIMING));
-    assertEquals(OptionalInt.of(1), search.begin(3, 9, TIMING));
-    assertEquals(OptionalInt.of(2), search.begin(5, 9, TIMING));
-  }
-
-  @Test
-  void silentAttemptsEndOnlyTheSearchOfAClientWithoutHolds() {
-    for (double stopAt : List.of(10.0, Clock.NEVER)) {
-      var search = new Search(3);
-      int attempts = 0;
-      for (double now = 0; now < stopAt; now = search.dueAt()) {
-        assertEquals(attempts % 3, search.begin(now, stopAt, TIMING).orElseThrow());
-        attempts++;
-      }
-      assertEquals(Double.isFinite(stopAt) ? 7 : 3, attempts);
-    }
-  }
-
-  @Test
-  void aSoleAddressHasALimitedNumberOfAttempts() {
-    var search = new Search(1);
-    for (int attempt = 0; attempt < Search.MAX_ATTEMPTS; attempt++) {
-      search.begin(10.0 * attempt, Clock.NEVER, TIMING).orElseThrow();
-    }
-    assertEquals(Clock.NEVER, search.dueAt());
+  private Identity.News observe(int endpoint, String cluster, double now) {
+    return identity.observe(ENDPOINTS.get(endpoint), cluster, ENDPOINTS, now);
   }
 
   @Test
   void oneForeignMemberReplacesNoCluster() {
-    var identity = new Identity("home", 3);
+    identity.settle("home");
     for (int second = 0; second < 60; second++) {
-      assertNotEquals(Identity.News.REPLACED, identity.observe(0, "other", second));
-      assertNotEquals(
-          Identity.News.REPLACED, identity.observe(1, second % 8 == 0 ? "" : "other", second));
+      assertNotEquals(Identity.News.REPLACED, observe(0, "other", second));
+      assertNotEquals(Identity.News.REPLACED, observe(1, second % 8 == 0 ? "" : "other", second));
     }
   }
 
   @Test
   void aClientFollowsOnlyIfItsClusterIsGone() {
-    for (String third : List.of("", "home")) {
-      var identity = new Identity("home", 3);
+    for (String third : List.of("home", "")) {
+      identity.settle("home");
+      identity.served(-100);
       for (int second = 0; second <= 8; second++) {
-        identity.observe(2, third, second);
-        identity.observe(0, "other", second);
-        identity.observe(1, "other", second);
+        observe(2, third, second);
+        observe(0, "other", second);
+        observe(1, "other", second);
       }
       assertEquals(new Identity.Home(third.isEmpty() ? "other" : "home", 1), identity.home());
     }
@@ -136,11 +99,10 @@ class RulesTest {
 
   @Test
   void onlyAMembersRefusalProvesThatNothingWasWritten() {
-    assertEquals(Verdict.UNDONE, Scene.error(429, "", "too many requests").verdict(Route.PUT));
-    assertEquals(Verdict.UNDONE, Scene.error(401, "", "invalid auth token").verdict(Route.PUT));
-    assertEquals(
-        Verdict.SERVED, Scene.error(429, "", "database space exceeded").verdict(Route.PUT));
-    assertEquals(Verdict.UNKNOWN, Scene.error(503, "", "request timed out").verdict(Route.PUT));
+    assertEquals(Verdict.UNDONE, Scene.error(8, "too many requests").verdict(Route.PUT));
+    assertEquals(Verdict.UNDONE, Scene.error(16, "invalid auth token").verdict(Route.PUT));
+    assertEquals(Verdict.SERVED, Scene.error(8, "database space exceeded").verdict(Route.PUT));
+    assertEquals(Verdict.UNKNOWN, Scene.error(14, "request timed out").verdict(Route.PUT));
     for (int status : List.of(200, 404, 429, 502)) {
       assertEquals(Verdict.UNKNOWN, Answer.of(status, "<html>").verdict(Route.PUT));
     }
@@ -162,11 +124,17 @@ class RulesTest {
     assertEquals(
         List.of(URI.create("https://a:2379"), URI.create("http://[::1]:1")), settings.endpoints);
     assertEquals(
-        List.of("app", "a:b", 30L), List.of(settings.user, settings.password, settings.ttl));
+        List.of("app", "a:b", 10L), List.of(settings.user, settings.password, settings.ttl));
     assertEquals("c", new Settings(new Options().password("c"), variables).password);
     assertNull(
         new Settings(new Options().user("app:c"), Map.of("HOLDFAST_PASSWORD_FILE", "f"))
             .passwordFile);
+  }
+
+  @Test
+  void aTtlThatIsLeftOpenHasRoomForTheGrace() {
+    var settings = new Settings(new Options().grace(Duration.ofSeconds(15)), Map.of());
+    assertEquals(List.of(30L, true), List.of(settings.ttl, settings.isTtlOpen));
   }
 
   @Test

@@ -9,12 +9,13 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
+import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.FutureTask;
-import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.locks.LockSupport;
 import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
@@ -28,17 +29,17 @@ import org.junit.jupiter.api.Timeout;
 /**
  * One client before scripted members a, b and c, which serve everything unless a script objects.
  * The TTL is so long that only a jump of the clock moves a deadline, however slow the machine is.
+ * These tests are for what only Java has. Those in tests/clients have the rules of all libraries.
  */
 @Timeout(120)
 abstract class Scene {
   static final int TTL = 600;
-  static final double RENEWAL_DUE = 15;
   static final double STOP = 0.75 * TTL;
-  static final Answer NO_LEADER = error(503, "unavailable", "no leader");
+  static final Answer NO_LEADER = error(14, "etcdserver: no leader");
   static final Logger LOG = Logger.getLogger("holdfast.client");
 
   /** A request at a member. */
-  record Seen(String member, Route route, Json body, Map<String, String> headers) {}
+  record Seen(String member, Route route, Json body, Map<String, List<String>> headers) {}
 
   interface Script {
     /** Returns null for the usual answer. */
@@ -54,6 +55,11 @@ abstract class Scene {
           .listedOrder(true)
           .ttl(Duration.ofSeconds(TTL))
           .timeout(Duration.ofSeconds(100));
+  final ScriptedSession session = new ScriptedSession();
+
+  /** The next messages of Follow. */
+  final BlockingQueue<Map<String, ?>> updates = new LinkedBlockingQueue<>();
+
   final List<Seen> seen = new CopyOnWriteArrayList<>();
   final List<String> events = new CopyOnWriteArrayList<>();
   final List<String> texts = new CopyOnWriteArrayList<>();
@@ -63,31 +69,31 @@ abstract class Scene {
   /** The members behind each name, if it has several. The first is the usual one. */
   volatile List<InetAddress> addresses = List.of();
 
-  /** When a name was looked up without a new connection. */
-  final List<Double> lookedUpAt = new CopyOnWriteArrayList<>();
-
   Core core;
   private final Set<String> senders = ConcurrentHashMap.newKeySet();
-  private final AtomicInteger tokens = new AtomicInteger();
   private volatile double jumped;
 
   Holdfast connect() throws InterruptedException {
-    onEvent(
-        event -> {
-          texts.add(event.getMessage());
-          logged(event.getLoggerName().substring(LOG.getName().length() + 1));
-        });
-    var settings = new Settings(options, Map.of());
-    var clock = new Clock(this::uptime);
-    core =
-        Core.connect(
-            new Context(settings, new Credentials(settings), clock, new Threads(), new Members()));
+    core = Core.connect(context());
     return new Holdfast(core);
   }
 
-  /** Each reading of the client's clock calls this. */
-  double uptime() {
-    return System.nanoTime() / 1e9 + jumped;
+  /** The client connects in the background. */
+  Holdfast create() {
+    core = Core.start(context());
+    return new Holdfast(core);
+  }
+
+  private Context context() {
+    onEvent(
+        event -> {
+          texts.add(event.getMessage());
+          events.add(event.getLoggerName().substring(LOG.getName().length() + 1));
+        });
+    var settings = new Settings(options, Map.of());
+    var clock = new Clock(() -> System.nanoTime() / 1e9 + jumped);
+    var credentials = new Credentials(settings);
+    return new Context(settings, credentials, clock, new Threads(), new Members(), Defect.NONE);
   }
 
   private static void onEvent(Consumer<LogRecord> handler) {
@@ -102,37 +108,19 @@ abstract class Scene {
         });
   }
 
-  /** Blocks the client's thread of events for good, because the next test has the same logger. */
-  private void silence() throws InterruptedException {
-    var isBlocked = new CountDownLatch(1);
-    onEvent(
-        event -> {
-          isBlocked.countDown();
-          Threads.uninterruptibly(Scene::hang);
-        });
-    core.threads.warn("ended", "the test has ended");
-    isBlocked.await();
-  }
-
-  void logged(String event) {
-    events.add(event);
-  }
-
   @AfterEach
-  void onlyTheClientsThreadsHaveSent() throws InterruptedException {
+  void onlyTheClientsThreadsHaveSentAndNoConnectionRemains() throws InterruptedException {
     script = request -> null;
+    Thread.interrupted();
     if (core != null) {
-      core.holds.close();
-      core.holds
-          .all()
-          .forEach(
-              it -> {
-                it.endWork();
-                it.release();
-              });
-      silence();
+      core.holds.all().forEach(Hold::discard);
+      core.close();
+      // The next test has the same logger.
+      core.threads.logged().await();
     }
-    assertEquals(Set.of("holdfast"), senders);
+    eventually(open::isEmpty);
+    assertEquals(List.of(), senders.stream().filter(it -> !it.startsWith("holdfast")).toList());
+    assertEquals(-1, events.indexOf("fault"), texts::toString);
   }
 
   /** Advances the clock and wakes no thread, as a suspension does. */
@@ -143,23 +131,14 @@ abstract class Scene {
   void jump(double seconds) {
     suspend(seconds);
     core.holds.changed.fire();
-    core.holds.wake();
+    core.session.wake();
   }
 
-  /** Waits for the condition, without the pauses of the renewer's backoff. */
-  void withoutPauses(BooleanSupplier condition) {
-    eventually(
-        () -> {
-          core.renewer.lane.endPauseBy(Clock.LONG_AGO);
-          return condition.getAsBoolean();
-        });
-  }
-
-  /** Moves the clock by this much, and waits until all holds are renewed. */
+  /** Moves the clock by this much, and waits until the session is renewed. */
   void renewAfter(double seconds) {
+    double due = core.clock.now() + seconds;
     jump(seconds);
-    withoutPauses(
-        () -> core.holds.all().stream().allMatch(it -> it.lease.renewAt(0) > core.clock.now()));
+    eventually(() -> core.session.lease().renewedAt() >= due);
   }
 
   List<Seen> seen(Route route) {
@@ -171,18 +150,17 @@ abstract class Scene {
     return seen(route).get(0);
   }
 
+  /** The outcomes that the client has offered for its attempts of once. */
+  List<String> results() {
+    return seen(Route.FINISH).stream().map(it -> it.body().text("outcome")).toList();
+  }
+
   void when(Predicate<Seen> applies, Script reaction) {
     script = request -> applies.test(request) ? reaction.answer(request) : null;
   }
 
   void when(Route route, Script reaction) {
     when(it -> it.route == route, reaction);
-  }
-
-  /** Makes the next renewal report all holds as lost. */
-  void takeAway() {
-    when(Route.RENEW, request -> holds(request, Map.of("error", "lost", "message", "taken away")));
-    jump(RENEWAL_DUE);
   }
 
   /** Polls, and leaves the thread's interrupt alone. */
@@ -211,51 +189,57 @@ abstract class Scene {
   }
 
   static Answer ok(Map<String, ?> body) {
-    return new Answer(200, Json.write(body), Json.parse(Json.write(body)), "", true);
+    return Answer.of(200, Json.write(body), Map.of("grpc-metadata-holdfast-fence-checked", "1"));
   }
 
-  static Answer error(int status, String error, String message) {
-    return Answer.of(status, Json.write(Map.of("error", error, "message", message)));
+  /** The code is that of gRPC. */
+  static Answer error(int code, String message) {
+    return Answer.of(500, Json.write(Map.of("code", code, "message", message)));
   }
 
   static Answer memberOf(String cluster) {
-    return new Answer(503, "", new Json(null), cluster, false);
+    return Answer.of(503, "", Map.of(Request.CLUSTER, cluster));
   }
 
-  static Answer holds(Seen request, Map<String, ?> each) {
-    return ok(Map.of("holds", request.body.list("handles").stream().map(it -> each).toList()));
+  static Json json(Map<String, ?> fields) {
+    return Json.parse(Json.write(fields));
   }
 
-  private Answer usual(Seen request) {
+  private Answer usual(Seen request, Connection.Listener listener) throws InterruptedException {
     return switch (request.route) {
       case QUESTION -> memberOf("home");
-      case GREETING, RENEW -> holds(request, Map.of("valid_seconds", 0.95 * TTL));
-      case ACQUIRE -> {
-        int token = tokens.incrementAndGet();
-        yield ok(
-            Map.of(
-                "handle",
-                "h" + token,
-                "token",
-                token,
-                "attempt",
-                token,
-                "ttl_seconds",
-                TTL,
-                "valid_seconds",
-                0.95 * TTL));
-      }
+      case LISTEN -> session.listen(listener);
+      case SEND -> ok(session.receive(request.body));
+      case FOLLOW -> follow(listener);
+      case OPEN_WRITER -> ok(Map.of("lease", "9", "ttl_seconds", "60"));
+      case BEGIN ->
+          request.body.has("token")
+              ? ok(Map.of("verdict", "WORK", "attempt", results().size() + 1))
+              : ok(Map.of());
       default -> ok(Map.of("header", Map.of(), "responses", List.of(Map.of())));
     };
+  }
+
+  private Answer follow(Connection.Listener listener) throws InterruptedException {
+    boolean readsOn = true;
+    while (readsOn) {
+      readsOn = listener.message(json(updates.take()));
+    }
+    return Answer.SILENCE;
   }
 
   private final class Members implements Connection.Dialer {
     private volatile List<InetAddress> known = List.of();
 
     @Override
-    public Connection open(URI endpoint, InetAddress address) {
+    public Connection open(Address wanted) {
       known = addresses;
-      return dial(endpoint, address == null && !known.isEmpty() ? known.get(0) : address);
+      boolean takesFirst =
+          !known.isEmpty() && (wanted.ip() == null || !known.contains(wanted.ip()));
+      var connection =
+          new Member(takesFirst ? new Address(wanted.endpoint(), known.get(0)) : wanted);
+      open.add(connection);
+      return connection;
     }
 
     @Override
@@ -265,43 +249,39 @@ abstract class Scene {
 
     @Override
     public List<InetAddress> lookUp(URI endpoint) {
-      lookedUpAt.add(core.clock.now());
       known = addresses;
       return known;
     }
   }
 
-  private Connection dial(URI endpoint, InetAddress address) {
-    var connection =
-        new Connection() {
-          @Override
-          public Answer send(Request request, Map<String, String> headers)
-              throws InterruptedException {
-            senders.add(Thread.currentThread().getName());
-            var arrived =
-                new Seen(
-                    address == null ? endpoint.getHost() : address.getHostAddress(),
-                    request.route(),
-                    Json.parse(request.body()),
-                    Map.copyOf(headers));
-            // A test that has seen the request cannot change its script any more.
-            Script present = script;
-            seen.add(arrived);
-            Answer answer = present.answer(arrived);
-            return answer == null ? usual(arrived) : answer;
-          }
+  private final class Member implements Connection {
+    private final Address address;
 
-          @Override
-          public InetAddress address() {
-            return address;
-          }
+    Member(Address address) {
+      this.address = address;
+    }
 
-          @Override
-          public void close() {
-            open.remove(this);
-          }
-        };
-    open.add(connection);
-    return connection;
+    @Override
+    public Answer send(Request request, Listener listener) throws InterruptedException {
+      senders.add(Thread.currentThread().getName());
+      String name =
+          address.ip() == null ? address.endpoint().getHost() : address.ip().getHostAddress();
+      var arrived = new Seen(name, request.route(), Json.parse(request.body()), request.headers());
+      // A test that has seen the request cannot change its script any more.
+      Script present = script;
+      seen.add(arrived);
+      Answer answer = present.answer(arrived);
+      return answer == null ? usual(arrived, listener) : answer;
+    }
+
+    @Override
+    public Address address() {
+      return address;
+    }
+
+    @Override
+    public void close() {
+      open.remove(this);
+    }
   }
 }

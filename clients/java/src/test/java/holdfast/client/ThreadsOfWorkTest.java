@@ -9,7 +9,6 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import holdfast.client.HoldfastException.InvalidArgument;
 import holdfast.client.HoldfastException.LockLost;
-import holdfast.client.Request.Route;
 import java.io.IOException;
 import java.net.InetAddress;
 import java.net.ServerSocket;
@@ -17,7 +16,6 @@ import java.net.Socket;
 import java.net.SocketException;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
@@ -47,10 +45,10 @@ class ThreadsOfWorkTest extends Scene {
     task.thread().interrupt();
     renewAfter(STOP - 100);
     renewAfter(STOP - 100);
-    assertEquals(List.of(), seen(Route.RELEASE));
+    assertEquals(List.of(), session.left());
     mayReturn.release();
     assertTrue(task.result().get());
-    assertEquals(1, seen(Route.RELEASE).size());
+    eventually(() -> session.left().size() == 1);
   }
 
   @Test
@@ -61,30 +59,41 @@ class ThreadsOfWorkTest extends Scene {
   @Test
   void anInterruptedWaitLeavesTheQueue() throws Exception {
     Holdfast client = connect();
-    when(Route.ACQUIRE, request -> hang());
+    session.busy.add("a");
     var waiter = start(client.lock("a")::acquire);
-    String id = await(Route.ACQUIRE).body().text("request_id");
+    eventually(() -> !session.names().isEmpty());
     waiter.thread().interrupt();
     assertInstanceOf(
         InterruptedException.class,
         assertThrows(ExecutionException.class, waiter.result()::get).getCause());
-    assertEquals(id, await(Route.CANCEL).body().text("request_id"));
-    assertTrue(core.holds.all().isEmpty());
+    eventually(() -> session.names().isEmpty());
   }
 
   @Test
   void anInterruptAroundTheGrantLeavesNoPlace() throws Exception {
     Holdfast client = connect();
-    Thread caller = Thread.currentThread();
-    when(
-        Route.ACQUIRE,
-        request -> {
-          caller.interrupt();
-          return null;
-        });
+    session.beforeGrant = Thread.currentThread()::interrupt;
     assertThrows(InterruptedException.class, () -> client.lock("a").run(held -> hang()));
-    client.close();
-    assertEquals(1, seen(Route.CANCEL).size() + seen(Route.RELEASE).size());
+    eventually(() -> session.left().size() == 1 && core.holds.all().isEmpty());
+  }
+
+  @Test
+  void onlyAnUnlimitedWaitInsideWorkIsACertainDeadlock() throws Exception {
+    Holdfast client = connect();
+    client
+        .semaphore("a", 3, 2)
+        .run(
+            outer -> {
+              client.semaphore("a", 3).run(Held::check);
+              assertThrows(InvalidArgument.class, client.semaphore("a", 3, 2)::acquire);
+              assertThrows(InvalidArgument.class, client.all("b", "a")::acquire);
+              assertThrows(InvalidArgument.class, () -> client.once("a", "1").run(Held::check));
+              assertThrows(InvalidArgument.class, () -> client.lead("a", "", Held::check));
+              client.lock("a").tryAcquire().orElseThrow().close();
+            });
+    // Another thread may close the first.
+    client.lock("a").acquire();
+    client.lock("a").acquire();
   }
 
   @Test
@@ -93,7 +102,7 @@ class ThreadsOfWorkTest extends Scene {
     Thread.currentThread().interrupt();
     held.close();
     assertTrue(Thread.interrupted());
-    assertEquals(1, seen(Route.RELEASE).size());
+    eventually(() -> session.left().size() == 1);
   }
 
   @Test
@@ -107,7 +116,7 @@ class ThreadsOfWorkTest extends Scene {
                     .lock("a")
                     .run(
                         held -> {
-                          takeAway();
+                          session.takeAway("a");
                           hang();
                         }));
     assertInstanceOf(InterruptedException.class, lost.getCause());
@@ -130,7 +139,7 @@ class ThreadsOfWorkTest extends Scene {
                           held -> {
                             held.onLost(Scene::hang);
                             held.onLost(socket::close);
-                            takeAway();
+                            session.takeAway("a");
                             socket.getInputStream().read();
                           }));
       assertInstanceOf(SocketException.class, lost.getCause());
@@ -142,7 +151,7 @@ class ThreadsOfWorkTest extends Scene {
   void aLossLeavesTheApplicationsOwnInterrupt() throws Exception {
     Held held = connect().lock("a").acquire();
     Thread.currentThread().interrupt();
-    takeAway();
+    session.takeAway("a");
     eventually(() -> !held.isValid());
     assertThrows(LockLost.class, held::close);
     assertTrue(Thread.interrupted());
@@ -153,16 +162,7 @@ class ThreadsOfWorkTest extends Scene {
     Holdfast client = connect();
     Held outer = client.lock("outer").acquire();
     Held inner = client.lock("inner").acquire();
-    when(
-        Route.RENEW,
-        request ->
-            ok(
-                Map.of(
-                    "holds",
-                    request.body().list("handles").stream()
-                        .map(it -> "h2".equals(it.value()) ? Map.of("error", "lost") : Map.of())
-                        .toList())));
-    jump(RENEWAL_DUE);
+    session.takeAway("inner");
     eventually(() -> !inner.isValid());
     jump(STOP);
     assertFalse(outer.isValid());
@@ -176,7 +176,7 @@ class ThreadsOfWorkTest extends Scene {
   void aDetachedHoldInterruptsNoThreadAndIsClosedByAnother() throws Exception {
     Held held = connect().lock("a").acquire();
     held.detach();
-    takeAway();
+    session.takeAway("a");
     eventually(() -> !held.isValid());
     assertFalse(Thread.interrupted());
     start(() -> assertThrows(LockLost.class, held::close)).result().get();
@@ -192,7 +192,7 @@ class ThreadsOfWorkTest extends Scene {
     renewAfter(STOP - 100);
     held.check();
     held.close();
-    assertEquals(1, seen(Route.RELEASE).size());
+    eventually(() -> session.left().size() == 1);
   }
 
   @Test
@@ -217,8 +217,8 @@ class ThreadsOfWorkTest extends Scene {
     renewAfter(STOP - 100);
     renewAfter(STOP - 100);
     holds.forEach(Held::check);
-    assertEquals(List.of(), seen(Route.RELEASE));
-    takeAway();
+    assertEquals(List.of(), session.left());
+    session.takeAway("a");
     eventually(() -> holds.stream().noneMatch(Held::isValid));
     assertFalse(Thread.interrupted());
   }
@@ -241,9 +241,7 @@ class ThreadsOfWorkTest extends Scene {
             CompletionException.class,
             () -> once.call(it -> CompletableFuture.failedStage(new IOException())));
     assertInstanceOf(IOException.class, wrapped.getCause());
-    var results = seen(Route.RELEASE).stream().map(it -> it.body().text("result"));
-    assertEquals(
-        List.of("succeeded", "succeeded", "succeeded", "failed", "failed"), results.toList());
+    assertEquals(List.of("SUCCEEDED", "SUCCEEDED", "SUCCEEDED", "FAILED", "FAILED"), results());
     assertTrue(core.holds.all().isEmpty());
   }
 

@@ -1,0 +1,94 @@
+package holdfast.client;
+
+import static java.util.stream.Collectors.joining;
+
+import java.util.ArrayDeque;
+import java.util.Deque;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.Supplier;
+
+/**
+ * One request for locks, from its start until its places have left. On the wire it gets a new id
+ * whenever it has to enter its queues again.
+ *
+ * <p>The session's thread completes its futures, so nothing that can block may depend on them.
+ */
+final class Ticket {
+  /** The limit of a read lock. */
+  static final long SHARED = (1L << 32) - 1;
+
+  enum Role {
+    LOCK,
+    ONCE,
+    /** It yields when it is asked. */
+    LEADER,
+    SHARD,
+    /** A place in a group. It has no work, and so never gets a hold. */
+    MEMBER;
+
+    /** A job may finish during a drain. The other roles outlast losses and alarms instead. */
+    boolean isJob() {
+      return this == LOCK || this == ONCE;
+    }
+  }
+
+  record Want(String name, long weight, long limit, byte[] value) {
+    static Want exclusive(String name, byte[] value) {
+      return new Want(name, 1, 1, value);
+    }
+
+    Map<String, ?> fields() {
+      return Map.of("name", Utf8.encodeKey(name), "weight", weight, "limit", limit, "value", value);
+    }
+  }
+
+  /** A change of a place. Its end is the failure, or null. */
+  record Relax(Want want, CompletableFuture<Supplier<HoldfastException>> end) {}
+
+  final List<Want> wants;
+  final Role role;
+
+  /** The limit of its wait. 0 only tries. */
+  final double limit;
+
+  final double beganAt;
+  final Thread caller = Thread.currentThread();
+
+  /** The hold, or null after a failure. */
+  final CompletableFuture<Hold> answered = new CompletableFuture<>();
+
+  /** Whether the cluster has confirmed that its places are gone, before the client has ended. */
+  final CompletableFuture<Boolean> left = new CompletableFuture<>();
+
+  final CompletableFuture<Held.Ask> asked = new CompletableFuture<>();
+
+  /** It makes the exception on the thread that throws it. */
+  volatile Supplier<HoldfastException> failure;
+
+  // These belong to the session's thread.
+  final Deque<Relax> relaxing = new ArrayDeque<>();
+  long id;
+  Hold hold;
+
+  Ticket(List<Want> wants, Role role, double limit, double now) {
+    for (Want want : wants) {
+      Utf8.requireKey("the name of a lock", want.name);
+      Names.requireStable(want.name);
+    }
+    this.wants = wants;
+    this.role = role;
+    this.limit = limit;
+    beganAt = now;
+  }
+
+  /** Its names, for people. */
+  String names() {
+    return wants.stream().map(it -> "\"" + it.name + "\"").collect(joining(", "));
+  }
+
+  boolean isTry() {
+    return limit == 0;
+  }
+}
