@@ -211,8 +211,10 @@ impl StorageCheck {
             (self.replica.clock.monotonic(), Vec::new(), None);
         self.checks.send_modify(|checks| checks.begun += 1);
         for part in Part::ALL {
-            problem = self.check_part(part, &mut repaired).await.err();
-            if problem.is_some() {
+            let found = self.check_part(part, &mut repaired).await.err();
+            problem = problem.or(found);
+            // The log must not be given up behind a doubtful state.
+            if part == Part::State && found.is_some() {
                 break;
             }
         }

@@ -91,6 +91,18 @@ async fn a_passing_error_of_the_disk_fails_the_check_and_causes_no_repair() {
 }
 
 #[tokio::test]
+async fn an_unreadable_identity_does_not_keep_the_state_from_being_repaired() {
+    let (member, disk, _) = single().await;
+    disk.is_unreadable.store(true, Ordering::Relaxed);
+    damage_state(&member);
+    let problem = Some(StorageProblem::Unread(StoragePart::Identity));
+    assert_eq!(
+        verify(&member).await,
+        StorageVerdict { repaired: vec![StoragePart::State], problem }
+    );
+}
+
+#[tokio::test]
 async fn a_stop_replaces_a_suspect_state_and_ends_even_if_it_cannot() {
     for is_refused in [false, true] {
         let (member, _, refuses) = single().await;
