@@ -5,15 +5,14 @@ from collections.abc import Iterator
 import pytest
 
 from cluster import Cluster
-from drivers import CLIENTS
+from drivers import CLIENTS, HTTP_CLIENTS
 from scene import Scene
 
 # The names of the files whose tests read the manual.
 MANUAL = {"configuration", "cron", "http_wrapper", "jobs", "manual", "on_call", "recipes", "runs"}
 MANUAL |= {"pipelines", "remote_work"}
-
-# Until all libraries have numbered writes, these run only if they are named.
-collect_ignore = [f"test_{it}.py" for it in ("norms", "numbered_writes", "repetition", "stalls")]
+# Java and Node are slow to start, so the gate runs only these files of scenarios with them.
+QUICK_OVER_HTTP = {"numbered_writes", "orders", "rules"}
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
@@ -22,7 +21,9 @@ def pytest_itemcollected(item: pytest.Function) -> None:
     if name in MANUAL:
         item.add_marker("manual")
     elif name == "rules" or "scene" in item.fixturenames:
-        item.add_marker("quick")
+        client = item.callspec.params.get("client")
+        if client not in HTTP_CLIENTS or (name in QUICK_OVER_HTTP and "defect_is" not in item.name):
+            item.add_marker("quick")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -31,13 +31,7 @@ COMMANDS = {
 }
 # These have their sessions through `Channels`, and make all calls in JSON.
 HTTP_CLIENTS = ("node", "java")
-# These still poll for each lock. They run only if they are named.
-NOT_YET = [
-    # One entry on each side of this line.
-]
-_DEFAULT = ",".join(it for it in COMMANDS if it not in NOT_YET)
-CLIENTS = os.environ.get("HOLDFAST_CLIENTS", _DEFAULT).split(",")
-THIN_CLIENTS = [it for it in CLIENTS if it in HTTP_CLIENTS]
+CLIENTS = os.environ.get("HOLDFAST_CLIENTS", ",".join(COMMANDS)).split(",")
 GRPC_CLIENTS = [it for it in CLIENTS if it not in HTTP_CLIENTS]
 # Without TLS, Java uses HTTP/1.1, and so a socket for each call that is under way.
 MULTIPLEXING_CLIENTS = [it for it in CLIENTS if it != "java"]
