@@ -143,6 +143,17 @@ test("a write that runs out of time is unknown only if an attempt may have been 
   }
 });
 
+test("after a forgotten write, the client asks for the same lease again", async () => {
+  const world = await World.connected();
+  const isFirst = (verb: string) => verb === "put" && world.received("put").length === 1;
+  world.script = ({ verb }) => (isFirst(verb) ? problem(9, "WRITE_FORGOTTEN") : undefined);
+  await world.during(0, world.service.put("k", ""));
+  assert.deepEqual(
+    world.received("OpenWriter").map((it) => it.body.lease),
+    [0, "9"],
+  );
+});
+
 test("writes beyond the slots wait for one, within their own time", async () => {
   const world = await World.connected();
   world.delaysMs.set("a", 10);

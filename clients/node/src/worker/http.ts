@@ -28,6 +28,8 @@ const MAX_STREAMS = 100;
 const MAX_RESPONSE_BYTES = 64 << 20;
 /** Node refuses new streams while more megabytes than this wait to be sent. */
 const MAX_SESSION_MB = 1024;
+/** With the default of 64 KiB, a large response would take a round trip for each such part. */
+const WINDOW_BYTES = 1 << 20;
 const NEWLINE = 0x0a;
 const MAX_SHOWN_CHARS = 200;
 const UNTRUSTED = /^(UNABLE_TO_(GET|VERIFY)|SELF_SIGNED|DEPTH_ZERO_SELF_SIGNED)/;
@@ -182,7 +184,9 @@ class Session {
       const session = connect(endpoint, {
         createConnection: () => socket,
         maxSessionMemory: MAX_SESSION_MB,
+        settings: { initialWindowSize: WINDOW_BYTES },
       });
+      session.once("connect", () => session.setLocalWindowSize(WINDOW_BYTES));
       session.on("goaway", (code, lastStream) => {
         this.#goaway = { code, lastStream };
       });

@@ -16,7 +16,7 @@ const REFUSED_MS = 5_000;
 export type Write = Pick<Call, "cluster" | "endAt"> & { request(): Request };
 
 export class Writer {
-  #lease?: { id: string; renewAt: number };
+  #lease?: { id: string; renewAt: number; mayHaveEnded?: true };
   #opening?: Promise<void>;
   #refusedUntil = 0;
   #lastNumber = 0;
@@ -81,7 +81,8 @@ export class Writer {
     } catch (error) {
       if (last?.reason === "WRITE_OVERTAKEN") return undefined;
       if (last?.reason === "WRITE_FORGOTTEN") {
-        if (this.#lease?.id === lease) this.#lease = undefined;
+        // The lease may still live, and a new one would lack the abandoned numbers.
+        if (this.#lease?.id === lease) this.#lease = { id: lease, renewAt: 0, mayHaveEnded: true };
         if (!isInDoubt) return undefined;
       }
       if (!isInDoubt || (last?.kind === "refusal" && last.isFinal)) throw error;
@@ -98,7 +99,7 @@ export class Writer {
       });
       await unlessAborted(this.#opening, over);
     }
-    return this.#lease?.id;
+    return this.#lease?.mayHaveEnded ? undefined : this.#lease?.id;
   }
 
   async #renew(): Promise<void> {
