@@ -87,9 +87,9 @@ def test_a_request_without_an_answer_leaves_a_silent_member_early() -> None:
     bench = Bench(ttl=60).hold()
     bench.step(steps.Acquire(2, (WANT,)), after=5)
     bench.step()
+    assert bench.until(steps.Send) == 0.5
+    bench.receive(pb.Renewed(1), after=1)
     assert bench.until(steps.Send) == 1
-    bench.receive(pb.Renewed(1))
-    assert bench.until(steps.Send) == 2
     assert bench.until(steps.Overdue) == 2
 
 

@@ -36,6 +36,15 @@ def test_each_check_doubles_the_patience_of_the_calls_that_have_waited() -> None
     assert not bench.search.is_running()
 
 
+def test_behind_a_proxy_a_call_starts_one_check_and_is_then_late() -> None:
+    bench = Bench("a", ttl=60).hold()
+    bench.step(steps.Acquire(2, (WANT,)))
+    assert pass_checks(bench, 1) == [0.5]
+    while not bench.did(steps.Overdue):
+        bench.step(after=0.25)
+        assert not bench.did(steps.Check)
+
+
 def test_only_a_heartbeat_resets_the_patience_of_a_waiter() -> None:
     bench = Bench("abc", ttl=60).wait()
     assert pass_checks(bench, 2) == [1.5, 3]

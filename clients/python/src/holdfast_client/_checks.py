@@ -64,6 +64,7 @@ class Checks:
 
     def __init__(self, route: Route, ttl: Callable[[], int]) -> None:
         self._route, self._ttl = route, ttl
+        self.may_be_proxied = route.may_be_proxied
 
     async def run(
         self,
@@ -74,7 +75,7 @@ class Checks:
     ) -> Stall | None:
         """Checks the member at `address`, from either loop. Returns None unless it has stalled.
 
-        `has_responded` returns whether the connection has received more than the probe's responses.
+        `has_responded` returns whether the connection has received a message, but for the probe's.
         """
         race = _Race(address)
 

@@ -61,6 +61,8 @@ class Connection:
         self.is_retired = False
         #: When it has last received any byte, and any part of a response but a probe's.
         self.heard_at, self.answered_at = loop.time(), -inf
+        #: As `answered_at`, without refusals, which a member without a quorum also sends.
+        self.served_at = -inf
         self.streams: dict[int, Stream] = {}
         #: The streams with unsent bytes.
         self.sending: dict[Stream, None] = {}
@@ -332,7 +334,7 @@ class Stream:
                 if not self.metadata.get("content-type", "").startswith("application/grpc"):
                     self.end(_status.error(self.metadata, self._connection.has_cluster()))
             case events.StreamEnded():
-                self.note_news()
+                self.note_news(is_message=False)
                 self.end(_status.error(self.metadata, self._connection.has_cluster()))
             # A call whose answer has begun was processed, whatever the code of the reset.
             case events.StreamReset(error_code=ErrorCodes.REFUSED_STREAM) if not self.metadata:
@@ -361,8 +363,10 @@ class Stream:
         self._received = received
         self.note_news()
 
-    def note_news(self) -> None:
+    def note_news(self, *, is_message: bool = True) -> None:
         self._has_news, self.unanswered_bytes = True, 0
         if not self.is_probe:
             self._connection.answered_at = self._connection.heard_at
+            if is_message:
+                self._connection.served_at = self._connection.heard_at
         self.changes.notify()

@@ -138,7 +138,7 @@ class Lines:
             await self._calls.checks.probe_own(self._loop, own, own.unanswered_bytes())
 
         def has_responded() -> bool:
-            return line.connection is not None and line.connection.answered_at > began
+            return line.connection is not None and line.connection.served_at > began
 
         stall, began = None, self._loop.time()
         # The census of the start asks all addresses already.

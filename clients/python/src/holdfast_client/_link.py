@@ -75,11 +75,11 @@ class Link:
         async def probe() -> None:
             await self._checks.probe_own(loop, own, own.unanswered_bytes())
 
-        return await self._checks.run(loop, own.address, probe, lambda: own.answered_at > began)
+        return await self._checks.run(loop, own.address, probe, lambda: own.served_at > began)
 
     async def _check_when_silent(self) -> None:
         connection, loop, silence = self.connection, self._loop, self._silence
-        while not self._is_idle():
+        while not self._is_idle() and silence.check_at() < inf:
             silence.note_response(connection.answered_at)
             if (left := silence.check_at() - loop.time()) > 0:
                 # A new call has less patience than the old ones.
@@ -89,7 +89,7 @@ class Link:
                 self.abandon()
                 return
             elif self._waiting:
-                silence.note_checked(loop.time())
+                silence.note_checked(loop.time(), may_be_proxied=self._checks.may_be_proxied())
             else:
                 self._called_at = -inf
 

@@ -26,7 +26,7 @@ from ._errors import Cause, HoldfastError
 from ._requests import Phase, Requests, StreamState
 from ._search import Attempt, Need, Search
 from ._settings import Endpoint, Settings
-from ._silence import PROXIED_PATIENCE_SECONDS
+from ._silence import PATIENCE_SECONDS, PROXIED_PATIENCE_SECONDS
 from ._steps import (
     Acquire,
     Action,
@@ -185,8 +185,11 @@ class Machine(Requests):
         usual = self._renewed_at + timing.ping_interval(self.ttl) - early
         if not self._is_impatient():
             return usual
-        patience = PROXIED_PATIENCE_SECONDS
-        return min(usual, max(self._renewed_at + patience, self._expecting_since + patience / 2))
+        # A slow cluster gets no stream of further Pings.
+        for_caller = max(
+            self._expecting_since + PATIENCE_SECONDS, self._renewed_at + 2 * self._took
+        )
+        return min(usual, for_caller)
 
     def _is_impatient(self) -> bool:
         """Whether a request without any answer makes the stream late, whatever a check finds."""
@@ -274,7 +277,7 @@ class Machine(Requests):
     def _end_check(self, attempt: Attempt, winner: Endpoint | None) -> None:
         if attempt is self._checked:
             self._checked = None
-            self._silence.note_checked(self._now)
+            self._silence.note_checked(self._now, may_be_proxied=self._search.may_be_proxied())
         if winner is None:
             return
         if attempt is self.stream:

@@ -42,8 +42,11 @@ class Silence:
     def note_heartbeat(self, now: float) -> None:
         self._heard_at, self._heartbeat_patience = now, _HEARTBEAT_PATIENCE_SECONDS
 
-    def note_checked(self, now: float) -> None:
+    def note_checked(self, now: float, *, may_be_proxied: bool) -> None:
         self._patience = 2 * (PATIENCE_SECONDS if self._called_at < inf else self._patience)
+        if may_be_proxied:
+            # Further probes could turn a round robin back to the stalled member for the repetition.
+            self._patience = inf
         self._heard_at, self._called_at = now, inf
         self._heartbeat_patience *= 2
 
