@@ -75,9 +75,11 @@ test("a replaced cluster ends all holds, is followed, and gets nothing of them",
 });
 
 test("an old member without a leader keeps no holder working, but prevents following", async () => {
-  const world = await World.connected();
+  const world = await World.connected(LONG);
   const held = await world.hold();
   world.clusters.set("b", "restored").set("c", "restored");
+  // It first waits for an election.
+  world.delaysMs.set("a", 4_100);
   world.script = () => NO_LEADER;
   await world.clock.advance(3 * TTL_MS);
   assert.equal(held.lease.cause, "the cluster has been replaced");

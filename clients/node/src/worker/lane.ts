@@ -178,10 +178,14 @@ export class Lane {
 
   /** A member has named another cluster. Only answers to the question are evidence of a replacement. */
   inquire(link: Link): void {
-    const { clock } = this.#network;
+    const { clock, home } = this.#network;
     const stop = new Stop();
     const cancelTimer = clock.at(clock.now() + ATTEMPT_MS, () => stop.abort());
-    void this.#question(link, stop).then(cancelTimer);
+    void this.#question(link, stop).then(() => {
+      cancelTimer();
+      // The evidence must grow even while an attempt waits at a member of the old cluster.
+      this.endPauseBy(clock.now() + home.maxPauseMs);
+    });
   }
 
   /** Returns the present member, after a search if there is none. */
@@ -267,7 +271,7 @@ export class Lane {
     if (clock.now() >= Math.max(this.#attemptDue, freeAt)) {
       for (const silent of this.#attempts) home.noteAnswer(silent.endpoint, undefined, clock.now());
       this.#searchBegan ??= clock.now();
-      this.#attemptDue = clock.now() + this.#hedgingDelay();
+      this.#attemptDue = clock.now() + Math.min(this.#hedgingDelay(), home.maxPauseMs);
       this.#toBack(endpoint);
       this.#attemptsInSearch++;
       void this.#attempt(endpoint);
