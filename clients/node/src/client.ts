@@ -26,10 +26,11 @@ import type {
   ShardOptions,
   ViewOptions,
 } from "./options.js";
-import { expect, type Options } from "./settings.js";
+import { expect, type Options, resolveSettings } from "./settings.js";
 import { termsOf } from "./terms.js";
 import { listingOf, openView, type Update, type View, watch } from "./watch.js";
 import { resultOf, run } from "./work.js";
+import { checkPasswordFile } from "./worker/files.js";
 
 export type Work<G, T> = (guard: G) => T | PromiseLike<T>;
 
@@ -69,6 +70,7 @@ export class Client implements AsyncDisposable {
   }
 
   static create(options: Options): Client {
+    checkPasswordFile(resolveSettings(options, process.env));
     const client = new Client(options);
     client.status();
     return client;

@@ -4,7 +4,7 @@
 // that, and a file system can hang, so no renewal may depend on either.
 
 import { X509Certificate } from "node:crypto";
-import { createReadStream } from "node:fs";
+import { createReadStream, readFileSync, statSync } from "node:fs";
 import { readFile, stat } from "node:fs/promises";
 import { buffer } from "node:stream/consumers";
 import { createSecureContext, type SecureContext } from "node:tls";
@@ -79,8 +79,24 @@ export async function loadLogin(settings: Settings, log: Log): Promise<Credentia
     const refresh = isLasting ? follow(file, passwords, log, isUsed) : undefined;
     return { user, passwords, label: file.label, refresh };
   } catch (error) {
-    throw new InvalidArgument(`the password file ${file.label}: ${faultOf(error)}`);
+    throw unusable(file, error);
   }
+}
+
+/** For a client that starts without waiting for its worker. A pipe can be read only once. */
+export function checkPasswordFile({ login }: Settings): void {
+  const file = login?.file;
+  if (!file || DESCRIPTORS.test(file.path)) return;
+  try {
+    if (!statSync(file.path).isFile()) return;
+    parsePassword(readFileSync(file.path).subarray(0, MAX_FILE_BYTES));
+  } catch (error) {
+    throw unusable(file, error);
+  }
+}
+
+function unusable({ label }: File, error: unknown): InvalidArgument {
+  return new InvalidArgument(`the password file ${label}: ${faultOf(error)}`);
 }
 
 /** Reads the file regularly. Returns a function that reads it now, but waits only briefly. */

@@ -30,12 +30,25 @@ async function start(settings: Settings): Promise<Service> {
   };
 }
 
+/** These have nothing to do in a worker that has not started. */
+const OPTIONAL: (keyof Service)[] = ["keep", "cancel", "explain", "beginClose", "close"];
+
 let service: Promise<Service> | undefined;
 
+/** A file that was unusable may be there for the next call. */
+function noteFailedStart(error: unknown): never {
+  const { endpoints, ttlMs } = workerData as Settings;
+  service = undefined;
+  const state = { endpoint: endpoints[0] as string, ttlMs, usableUntil: 0 };
+  notify({ kind: "session", state: { ...state, trouble: messageOf(error) } });
+  throw error;
+}
+
 port.on("message", async ({ id, method, parameters }: Call) => {
-  service ??= start(workerData);
+  service ??= start(workerData).catch(noteFailedStart);
   try {
-    const value = await Reflect.apply((await service)[method], undefined, parameters);
+    const started = await (OPTIONAL.includes(method) ? service.catch(() => undefined) : service);
+    const value = started && (await Reflect.apply(started[method], undefined, parameters));
     notify({ kind: "result", id, value });
   } catch (error) {
     const { code } = error instanceof HoldfastError ? error : new HoldfastError();
