@@ -46,7 +46,6 @@ final class Census {
   /** Returns the cluster's name when most have answered, or when the others are silent for long. */
   String take(double deadline) throws Failure, InterruptedException {
     List<URI> endpoints = cluster.endpoints;
-    cluster.trouble = "no response from " + endpoints;
     List<URI> asked =
         endpoints.size() > 1 ? endpoints : Collections.nCopies(QUESTIONS, endpoints.get(0));
     var answers = new ExecutorCompletionService<Vote>(context.threads());

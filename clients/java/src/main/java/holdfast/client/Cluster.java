@@ -44,7 +44,7 @@ final class Cluster {
   volatile Timing timing;
 
   /** The latest failure, for messages. */
-  volatile String trouble = "no response yet";
+  volatile String trouble;
 
   /** Where the session was last attached, or null. */
   volatile Address attachedAt;
@@ -63,6 +63,7 @@ final class Cluster {
     this.context = context;
     clock = context.clock();
     endpoints = context.settings().endpoints;
+    trouble = "no response from " + endpoints;
     timing = new Timing(context.settings().ttl);
     login = new Login(this);
   }
@@ -214,7 +215,9 @@ final class Cluster {
     } finally {
       link.unansweredBytes.addAndGet(-bytes);
     }
-    if (answer.verdict(request.route()) != Verdict.SERVED) {
+    // A probe has no token, so that refusal is its usual answer.
+    boolean isUsual = request.route() == Route.PROBE && answer.isTokenRefused();
+    if (answer.verdict(request.route()) != Verdict.SERVED && !isUsual) {
       observe(link.address().endpoint(), request.route(), answer);
     } else if (request.route() != Route.SEND) {
       link.heardAt = clock.now();
