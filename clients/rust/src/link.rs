@@ -26,7 +26,7 @@ use crate::flight::Flight;
 use crate::login::{Login, TOKEN, Token};
 use crate::pb::etcd::TxnResponse;
 use crate::pb::holdfast::Reason;
-use crate::route::{Dialer, UNRESOLVED, silent};
+use crate::route::{Dialer, UNRESOLVED};
 use crate::stall::{Activity, Metered};
 
 /// Above the largest value that a cluster stores.
@@ -38,6 +38,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// Proxies allow as few as 100 calls on a connection, and hyper lets further ones wait. The rest is for short calls.
 const MAX_LASTING_STREAMS: usize = 80;
 pub(crate) const LOGIN_EXPIRED: &str = "the auth token has expired";
+/// The limit of [`Link::unary_within`] has passed.
+pub(crate) const UNANSWERED: &str = "the call got no response in time";
 const SPENT: &str = "the connection takes no more calls";
 const FROM_PROXY: &str = "a proxy has responded instead of a member: see the log of the proxy";
 const UNNAMED: &str = "the member does not name its cluster: let a proxy pass on the metadata holdfast-cluster, \
@@ -278,7 +280,9 @@ impl Connection {
         let mut grpc = self.ready().await?;
         let begun = grpc.server_streaming(request, path, ProstCodec::new());
         let response = match limit {
-            Some(limit) => timeout(limit, begun).await.map_err(|_| silent())?,
+            Some(limit) => {
+                timeout(limit, begun).await.map_err(|_| Status::unavailable(UNANSWERED))?
+            }
             None => begun.await,
         };
         let (mut metadata, mut body, extensions) = self.check_beginning(response)?.into_parts();

@@ -24,6 +24,8 @@ use crate::pb::holdfast::{OpenWriterRequest, OpenWriterResponse, Reason};
 pub(crate) const OPEN_WRITER: &str = "/holdfast.v1.Keys/OpenWriter";
 const WRITE: &str = "holdfast-write";
 const FINAL: &str = "holdfast-write-final";
+/// How tonic refuses a response that is too large for this client.
+const OVERSIZED_RESPONSE: &str = "decoded message length too large";
 /// How long a refusal of OpenWriter counts.
 const REFUSAL_TIME: Duration = Duration::from_secs(5);
 
@@ -36,8 +38,10 @@ struct State {
     /// The name of the cluster that has answered the latest OpenWriter.
     cluster: String,
     lease: Option<i64>,
-    /// The cluster has no record for the lease, so that is of no use until OpenWriter has confirmed it.
+    /// The cluster has not judged a new write with the lease, so that is of no use until OpenWriter has confirmed it.
     is_forgotten: bool,
+    /// OpenWriter was refused after that. The lease may still live, so it is kept for the next OpenWriter and the close.
+    is_suspended: bool,
     /// When OpenWriter is due. `None` is now.
     open_at: Option<Instant>,
     last_number: u64,
@@ -71,20 +75,24 @@ impl Writer {
     pub fn note_opened(&self, sent_at: Instant, response: OpenWriterResponse) {
         let mut state = locked(&self.0);
         let ttl = Duration::from_secs(response.ttl_seconds.clamp(1, u32::MAX.into()) as u64);
-        (state.lease, state.is_forgotten) = (Some(response.lease), false);
+        (state.lease, state.is_forgotten, state.is_suspended) =
+            (Some(response.lease), false, false);
         state.open_at = Some(sent_at + ttl / 2);
     }
 
     /// Lets writes go without a number for a while, unless there still is a lease.
     pub fn note_refused(&self) {
         let mut state = locked(&self.0);
-        if std::mem::take(&mut state.is_forgotten) {
-            state.lease = None;
-        }
+        state.is_suspended = state.is_forgotten;
         state.open_at = Some(Instant::now() + REFUSAL_TIME);
     }
 
-    /// The lease of new writes. `None` if they have no number.
+    /// Whether new writes get a number.
+    pub fn has_numbers(&self) -> bool {
+        locked(&self.0).usable_lease().is_some()
+    }
+
+    /// The lease that a close revokes.
     pub fn lease(&self) -> Option<i64> {
         locked(&self.0).lease
     }
@@ -96,8 +104,12 @@ impl Writer {
 }
 
 impl State {
+    fn usable_lease(&self) -> Option<i64> {
+        self.lease.filter(|_| !self.is_suspended)
+    }
+
     fn take_numbers(&mut self) -> Result<Option<Numbers>, Error> {
-        let Some(lease) = self.lease else { return Ok(None) };
+        let Some(lease) = self.usable_lease() else { return Ok(None) };
         let unused = u16::try_from(self.used_slots).ok();
         let slot = self.free_slots.pop_first().or(unused).ok_or_else(|| {
             Error::refusal(Reason::TooManyRequests, "a client can make 65,536 writes at once")
@@ -200,14 +212,16 @@ impl Attempts {
             return if progress.is_in_doubt { Next::End } else { Next::Undecided };
         };
         let reason = Error::from_status(status).reason();
-        let is_final = status.metadata().contains_key(FINAL);
+        // tonic adds the headers of a success to an error that interrupts its body.
+        let is_final = status.metadata().contains_key(FINAL) && !may_be_applied(status);
         if reason == Reason::WriteForgotten {
             let mut state = locked(&self.writer.0);
-            state.is_forgotten |= state.lease == Some(numbers.lease);
             state.open_at = None;
+            // Of a repetition, only the response may be forgotten.
             if progress.is_in_doubt {
                 return Next::End;
             }
+            state.is_forgotten |= state.lease == Some(numbers.lease);
         } else if reason == Reason::WriteOvertaken || is_final && is_token_error(status) {
             progress.is_in_doubt = false;
         } else if is_final {
@@ -235,7 +249,9 @@ impl Attempts {
 
 fn may_be_applied(status: &Status) -> bool {
     let error = Error::from_status(status);
-    let is_unknown = matches!(error, Error::Unavailable(_)) || error.reason() == Reason::Stopping;
+    let is_unknown = matches!(error, Error::Unavailable(_))
+        || error.reason() == Reason::Stopping
+        || status.message().contains(OVERSIZED_RESPONSE);
     is_unknown && !is_spent(status) && !is_from_stray(status)
 }
 
@@ -266,7 +282,10 @@ mod tests {
     }
 
     fn with(key: &'static str, value: &str) -> Status {
-        let mut status = Status::aborted("refused");
+        tagged(Status::failed_precondition("refused"), key, value)
+    }
+
+    fn tagged(mut status: Status, key: &'static str, value: &str) -> Status {
         status.metadata_mut().insert(key, value.parse().unwrap());
         status
     }
@@ -317,6 +336,30 @@ mod tests {
     }
 
     #[test]
+    fn a_success_whose_body_cannot_be_read_is_in_doubt() {
+        let oversized = format!("Error, {OVERSIZED_RESPONSE}: found 9 bytes");
+        for error in [Status::internal("h2 protocol error"), Status::out_of_range(oversized)] {
+            let write = opened().begin();
+            send(&write);
+            assert_eq!(write.0.note_failure(&tagged(error, FINAL, "1")), Next::Undecided);
+            assert!(write.end());
+        }
+    }
+
+    #[test]
+    fn a_forgotten_response_costs_neither_the_lease_nor_the_abandoned_number() {
+        let writer = opened();
+        let write = writer.begin();
+        send(&write);
+        send(&write);
+        write.0.note_failure(&with("holdfast-reason", "WRITE_FORGOTTEN"));
+        drop(write);
+        assert_eq!(writer.due(CLUSTER), Some(OpenWriterRequest { lease: 7 }));
+        writer.note_refused();
+        assert_eq!(send(&writer.begin()), "7.2.0.1");
+    }
+
+    #[test]
     fn a_forgotten_write_starts_anew_with_the_next_lease_or_without_a_number() {
         for (next_lease, expected) in [(Some(8), "8.2.0.0"), (None, "none")] {
             let writer = opened();
@@ -329,6 +372,7 @@ mod tests {
                 None => writer.note_refused(),
             }
             assert_eq!(send(&write), expected);
+            assert_eq!(writer.lease(), next_lease.or(Some(7)));
         }
     }
 

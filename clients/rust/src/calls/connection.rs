@@ -11,7 +11,7 @@ use tonic::{Response, Status};
 
 use crate::error::Error;
 use crate::flight::{Flight, locked};
-use crate::link::{Connection, Link, is_spent};
+use crate::link::{Connection, Link, UNANSWERED, is_spent};
 use crate::machine::{CHECK_AFTER, PROXIED_ANSWER_TIME};
 use crate::pb::holdfast::Reason;
 use crate::route::{Purpose, UNRESOLVED, silent};
@@ -74,7 +74,9 @@ impl Session {
         let upload = Duration::from_secs((message.encoded_len() / BULK_REQUEST_BYTES) as u64);
         let (began, limit) = (Instant::now(), self.proxied_limit(*patience).map(|it| it + upload));
         let call = link.unary_within(limit, path, message, metadata);
-        let answer = self.unless_stalled(&link.connection, patience, call).await;
+        // Further probes could bring the round robin of a proxy back to the member that has the call.
+        let checks = if limit.is_some() { 1 } else { usize::MAX };
+        let answer = self.unless_stalled(&link.connection, patience, checks, call).await;
         if answer.is_ok() {
             let mut calls = locked(&self.calls);
             (calls.failures, calls.response_time) = (0, began.elapsed());
@@ -90,12 +92,13 @@ impl Session {
         self: &Arc<Self>,
         connection: &Arc<Connection>,
         patience: &mut Patience,
+        checks: usize,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let began = Instant::now();
         let answer = tokio::select! {
             biased;
-            answer = self.while_checking(connection, patience, call) => answer,
+            answer = self.with_checks(connection, patience, checks, call) => answer,
             () = connection.until_abandoned() => Err(silent()),
         };
         if began.elapsed() >= patience.repeat_after {
@@ -111,8 +114,21 @@ impl Session {
         patience: &mut Patience,
         call: impl Future<Output = T>,
     ) -> T {
+        self.with_checks(connection, patience, usize::MAX, call).await
+    }
+
+    async fn with_checks<T>(
+        self: &Arc<Self>,
+        connection: &Arc<Connection>,
+        patience: &mut Patience,
+        most: usize,
+        call: impl Future<Output = T>,
+    ) -> T {
         let checks = async {
-            while !*connection.abandoned.borrow() {
+            for _ in 0..most {
+                if *connection.abandoned.borrow() {
+                    break;
+                }
                 connection.activity.silence(&mut patience.check_after).await;
                 patience.check_after *= 2;
                 let check = self.clone().check_for_calls(connection.clone());
@@ -175,6 +191,10 @@ impl Session {
         if !error.may_pass() || error.reason() == Reason::TooManyRequests {
             return error;
         }
+        // The check judges the connection, except while a large request makes it probe another.
+        if status.message() == UNANSWERED && !used.activity.is_backlogged() {
+            return Error::Unavailable(format!("{}: {}", used.url, silent().message()));
+        }
         used.has_failed.notify_waiters();
         let mut calls = locked(&self.calls);
         if calls.shared.take_if(|(shared, _)| Arc::ptr_eq(shared, used)).is_some()
@@ -197,7 +217,7 @@ impl Session {
         let link = Link { connection: self.shared().await?, login: self.login() };
         let limit = self.proxied_limit(*patience).unwrap_or(Duration::MAX);
         let login = async { timeout(limit, link.token()).await.unwrap_or_else(|_| Err(silent())) };
-        let token = self.unless_stalled(&link.connection, patience, login).await;
+        let token = self.unless_stalled(&link.connection, patience, usize::MAX, login).await;
         token.map_err(|status| self.failed(&link.connection, &status))?;
         Ok(link)
     }

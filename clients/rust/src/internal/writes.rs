@@ -80,7 +80,7 @@ impl Members {
                 None => self.writer.note_refused(),
             }
         }
-        self.writer.lease().map(drop).ok_or(Unwritten::Unnumbered)
+        self.writer.has_numbers().then_some(()).ok_or(Unwritten::Unnumbered)
     }
 
     /// Ends the lease of the numbered writes, if there is one. That also stops a write that is in doubt.
