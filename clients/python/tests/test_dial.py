@@ -63,3 +63,15 @@ def test_a_member_that_hangs_gets_one_of_the_attempts_for_its_name(
         with pytest.raises(holdfast.Unavailable):
             hf.close()
     assert targets.count(addresses[0]) == 1
+
+
+def test_an_outage_at_the_end_of_a_with_block_is_logged_and_fails_no_program(
+    member: Member, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with holdfast.connect(member.endpoint, timeout=PATIENCE) as hf:
+        hf.set_endpoints("127.0.0.1:1")
+        member.send(pb.Refused(reason=pb.Reason.NO_LEADER))
+        while hf.status().connected:
+            time.sleep(0.01)
+        monkeypatch.setattr(_machine, "CLOSE_SECONDS", 0)
+    assert "unreleased" in [getattr(it, "holdfast_event", "") for it in caplog.records]

@@ -16,7 +16,7 @@ from . import _clock, _jobs, _redirect
 from ._calls import Fences
 from ._engine import Engine, Job, engines
 from ._errors import Closed, InvalidArgument, StillHeld, Unavailable
-from ._events import FLUSH_SECONDS
+from ._events import FLUSH_SECONDS, log
 from ._holds import SHARED, KeyJobs, Spec, Ticket, spec, want
 from ._keys import Keys
 from ._loop import Routine
@@ -257,6 +257,11 @@ def _check_closed(engine: Engine) -> None:
         engine.has_close_failed = True
         why = engine.session.trouble or "no response in time"
         raise Unavailable(f"the session was not ended, so its locks stay until it expires: {why}")
+
+
+def report_unreleased(error: Unavailable) -> None:
+    """For the end of `with client`, where an outage must not fail a program that has finished."""
+    log.warning("%s", error, extra={"holdfast_event": "unreleased"})
 
 
 def _tickets(engine: Engine) -> list[Ticket]:

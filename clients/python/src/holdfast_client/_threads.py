@@ -15,7 +15,7 @@ from typing import Any, ParamSpec, Self, TypeVar, Unpack
 
 from . import _blocks, _hosts, _jobs, _once, _returned
 from . import _machine as machine
-from ._base import BaseClient, BaseLock, candidacy, namer
+from ._base import BaseClient, BaseLock, candidacy, namer, report_unreleased
 from ._blocks import Blocks
 from ._engine import Job, Pending
 from ._errors import Busy, Cancelled, Closed, LockLost, StillHeld, Unavailable
@@ -453,7 +453,9 @@ class Client(BaseClient[Lock], _Keys):
     def __exit__(self, *exception: object) -> None:
         try:
             self.close()
-        except (StillHeld, Unavailable):
+        except Unavailable as error:
+            report_unreleased(error)
+        except StillHeld:
             if not any(exception):
                 raise
 

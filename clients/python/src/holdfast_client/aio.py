@@ -30,7 +30,7 @@ from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, Unpack, cast
 
 from . import _blocks, _jobs, _loop, _once, _returned
-from ._base import BaseClient, BaseLock, candidacy, namer
+from ._base import BaseClient, BaseLock, candidacy, namer, report_unreleased
 from ._blocks import Blocks
 from ._cancellation import was_cancelled_only_for
 from ._engine import Job
@@ -368,7 +368,9 @@ class Client(BaseClient[Lock], _Keys):
     async def __aexit__(self, *exception: object) -> None:
         try:
             await self.close()
-        except (StillHeld, Unavailable):
+        except Unavailable as error:
+            report_unreleased(error)
+        except StillHeld:
             if not any(exception):
                 raise
 
