@@ -100,7 +100,7 @@ pub struct StateWriter {
 /// Where the writer runs.
 enum Execution {
     Thread { queue: mpsc::Sender<Message>, thread: JoinHandle<()> },
-    Inline(Mutex<Worker>),
+    Inline(Box<Mutex<Worker>>),
 }
 
 /// A wait for capacity in the queue. Dropping it ends the wait.
@@ -179,7 +179,7 @@ impl StateWriter {
         options: WriterOptions,
     ) -> StateWriter {
         let (worker, handle) = StateWriter::with_worker(engine, index, options);
-        handle(Execution::Inline(Mutex::new(worker)))
+        handle(Execution::Inline(Box::new(Mutex::new(worker))))
     }
 
     /// Creates the worker, and a constructor for its handle.

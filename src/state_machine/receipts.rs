@@ -33,6 +33,8 @@ const SMALL_RECEIPT_BYTES: u64 = ROW_BYTES / 2;
 const OVERFLOW: Slot = 1 << u16::BITS;
 
 pub(super) type Slot = u32;
+/// The revision and the result of a write.
+pub(super) type FirstResponse = (i64, Result<Reply, Rejection>);
 
 /// What identifies a numbered write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +76,7 @@ pub struct Receipt {
 
 impl Receipt {
     /// The revision and the result of the write.
-    pub fn response(&self) -> (i64, Result<Reply, Rejection>) {
+    pub fn response(&self) -> FirstResponse {
         let response = stored_receipt::decode_response(&self.stored);
         response.ok().flatten().expect("only a receipt with a valid response is returned")
     }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 
-use crate::receipts::MAX_RESPONSE_BYTES;
+use crate::receipts::{FirstResponse, MAX_RESPONSE_BYTES};
 use crate::{Receipt, Rejection, Reply, WriteNumber};
 use holdfast_base::encoding;
 use holdfast_base::types::{LeaseId, Revision};
@@ -192,9 +192,7 @@ pub(crate) fn decode(stored: &[u8]) -> Result<(Receipt, u64, bool), String> {
     Ok((Receipt { number, checksum, stored: stored.into() }, abandoned, response.is_some()))
 }
 
-pub(crate) fn decode_response(
-    stored: &[u8],
-) -> Result<Option<(i64, Result<Reply, Rejection>)>, String> {
+pub(crate) fn decode_response(stored: &[u8]) -> Result<Option<FirstResponse>, String> {
     let StoredReceipt { response, .. } = encoding::decode(stored)?;
     Ok(response.map(|(revision, result)| {
         let reply = result.map(|response| match response.into_operation(revision) {

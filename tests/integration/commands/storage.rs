@@ -162,7 +162,7 @@ async fn read(cluster: &Cluster, member: usize) -> Keys {
     let range =
         RangeRequest { key: "data/".into(), range_end: "data0".into(), ..Default::default() };
     let attempt = async || KvClient::new(cluster.channel(member)).range(range.clone()).await.ok();
-    let found = holdfast_harness::wait::eventually(LIMIT, "a read", || attempt()).await;
+    let found = holdfast_harness::wait::eventually(LIMIT, "a read", attempt).await;
     found.into_inner().kvs.into_iter().map(|pair| (pair.key, pair.value)).collect()
 }
 
@@ -227,7 +227,7 @@ async fn members_under_load_and_compaction_report_no_damage() {
     cluster.extend_deadline(Duration::from_secs(120 * checks));
     let compactions = std::cell::Cell::new(0);
     let load = async {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             // A busy machine may cause an election.
             let Ok((_, revision)) = write(&cluster, number, 4_000).await else { continue };
             if number % 3 == 2 {

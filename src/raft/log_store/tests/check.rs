@@ -150,7 +150,7 @@ async fn a_check_beside_the_writer_of_real_files_finds_no_damage() {
     let checks =
         holdfast_base::blocking::blocking(false, move || (0..40).try_for_each(|_| check(&checked)));
     let writes = async {
-        for index in 0.. {
+        for index in 0..u64::MAX {
             log.blocking_append([entry_of(1, index, 3_000)]).await.unwrap();
             log.purge(log_id(1, index.saturating_sub(20))).await.unwrap();
         }
