@@ -36,9 +36,16 @@ final class Body implements HttpResponse.BodySubscriber<Body>, AutoCloseable {
   private byte[] unread = new byte[0];
   private int readUntil;
   private boolean hasEnded;
+  private volatile boolean isSuccess;
 
   Body(Listener listener) {
     this.listener = listener;
+  }
+
+  /** A refusal is no progress, because a member without a quorum can send one too. */
+  Body after(HttpResponse.ResponseInfo head) {
+    isSuccess = head.statusCode() == 200;
+    return this;
   }
 
   /** Returns all that remains. */
@@ -125,7 +132,9 @@ final class Body implements HttpResponse.BodySubscriber<Body>, AutoCloseable {
     part.buffers.forEach(joined::put);
     unread = joined.array();
     readUntil = 0;
-    listener.progress();
+    if (isSuccess) {
+      listener.progress();
+    }
     subscription.thenAccept(it -> it.request(1));
     return true;
   }

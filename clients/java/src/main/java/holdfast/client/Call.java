@@ -152,6 +152,9 @@ final class Call {
     if (heardAt < exchange.suspectedAt) {
       calls.lane.suspect(exchange.link);
       return now + Clock.SLICE;
+    } else if (exchange.suspectedAt > Clock.LONG_AGO && !cluster.isDirect()) {
+      // Further probes could turn a proxy's round robin back to the member that has stalled.
+      return Clock.NEVER;
     } else if (now < heardAt + patience) {
       return heardAt + patience;
     }

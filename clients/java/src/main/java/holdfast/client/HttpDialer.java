@@ -217,7 +217,7 @@ final class HttpDialer implements Connection.Dialer {
         post.header("Content-Type", "application/json");
         request.headers().forEach((name, values) -> values.forEach(it -> post.header(name, it)));
         // sendAsync would need the common pool, which the application may fill.
-        HttpResponse<Body> response = ready.http.send(post.build(), head -> body);
+        HttpResponse<Body> response = ready.http.send(post.build(), body::after);
         if (response.statusCode() == 200 && request.route().isStream()) {
           return readStream(body, listener);
         }
