@@ -212,8 +212,16 @@ def run(folder: Path, options: argparse.Namespace) -> int:
         for member in range(MEMBERS):
             members.start(member)
         members.await_all()
-        programs = [Program(*it, members, folder / f"{it[0]}.log") for it in commands.items()]
-        faults = strike(members, programs, options)
+        programs: list[Program] = []
+        try:
+            for kind, command in commands.items():
+                # Together, the runtimes would starve each other at their start.
+                programs.append(Program(kind, command, members, folder / f"{kind}.log"))
+                eventually(f"{kind} starts", lambda: programs[-1].has_passed(0))
+            faults = strike(members, programs, options)
+        except AssertionError as standstill:
+            print(f"the run ends early, {standstill}")
+            return VIOLATED
         for program in programs:
             program.stop()
         errors = [failure for it in programs if (failure := it.failure())]
