@@ -226,6 +226,7 @@ stage_crashes() {
         nextest 'test(recovery_tests)' "${own_crates[@]}" --lib
         return
     fi
+    DAMAGE_ROUNDS=48 SEED=$seed cargo test --locked --test commands storage::
     CUT_POINTS=all cargo test --locked --package holdfast-node recovery_tests -- --ignored
     AGE_ROUNDS=200 cargo test --locked --package holdfast-state-machine an_old_member -- --ignored
     COST_SEEDS=20 cargo test --locked --package holdfast-state-machine no_command_of_the_largest -- --ignored

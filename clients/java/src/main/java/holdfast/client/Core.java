@@ -217,6 +217,12 @@ final class Core {
     // The process may end before these calls give up, and before their events are logged.
     offers.forEach(it -> it.reportUnrecorded("the close has waited in vain"));
     hasWaitedInVain = true;
+    String why = session.trouble().orElse("no response in time");
+    String unconfirmed = "no member has confirmed the end of the session: " + why;
+    if (!hasWork) {
+      // A program that has finished its work must not fail at the end of its try block.
+      threads.warn("unreleased", unconfirmed);
+    }
     clock.awaitUninterruptibly(threads.logged(), clock.now() + MAX_LOG_FLUSH);
     List<String> names =
         holds.all().stream().filter(Hold::isWorking).map(it -> it.ticket.names()).toList();
@@ -224,8 +230,9 @@ final class Core {
       throw new StillHeld(
           "the work under " + names + " has not returned, and keeps its lock until it does");
     }
-    String why = session.trouble().orElse("no response in time");
-    throw new Unavailable("no member has confirmed the end of the session: " + why);
+    if (hasWork) {
+      throw new Unavailable(unconfirmed);
+    }
   }
 
   private boolean isOver() {

@@ -30,7 +30,7 @@ record Term(End end, Outcome<Void> outcome) {
     } else if (hold.reasonToStop() == null && outcome.outage().isPresent()) {
       String text = "the work under %s has ended in an outage, and queues again: %s";
       hold.core.threads.warn(
-          "outage", text.formatted(hold.ticket.names(), outcome.outage().get().getMessage()));
+          "requeued", text.formatted(hold.ticket.names(), outcome.outage().get().getMessage()));
       return new Term(End.OUTAGE, outcome);
     }
     return new Term(End.FINAL, outcome);
