@@ -25,7 +25,10 @@ func (m *Machine) overdueAt(r *request) time.Duration {
 		// Cancelled work gets as long as if the renewals had stopped.
 		limit = max(limit, m.ttl)
 	}
-	if m.settings.Watchdog == 0 || !r.Watched || r.state == waiting || r.id == 0 || defect.On(defect.IgnoreWatchdog) {
+	if m.settings.Watchdog == 0 || !r.Watched || r.state == waiting || r.id == 0 {
+		return never
+	}
+	if defect.On(defect.IgnoreWatchdog) {
 		return never
 	}
 	return r.progressAt + min(limit, never-r.progressAt)
