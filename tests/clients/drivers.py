@@ -83,6 +83,7 @@ class Driver:
     ) -> None:
         self.client = client
         self.log = Call(self, "log")
+        self.hook = Call(self, "hook")
         self.events: Inbox[Event] = events or Inbox()
         self.stderr: list[str] = []
         # Node and Java read the clock of the stamps only to 10 ms, so they add this to another one.

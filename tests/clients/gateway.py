@@ -120,8 +120,6 @@ class Gateway:
     def __init__(self, cluster: Callable[[], str], violations: list[str]) -> None:
         self._cluster, self._violations = cluster, violations
         self._channels: dict[str, Channel] = {}
-        # The first name of each request, which outlasts its channel.
-        self._names: dict[int, bytes] = {}
         self._sending = threading.Lock()
 
     def handle(self, endpoint: int, methods: Methods, exchange: Exchange) -> None:
@@ -138,7 +136,7 @@ class Gateway:
             elif name == "holdfast.v1.Channels/Listen":
                 self._listen(methods, exchange, context)
             elif name == "holdfast.v1.Channels/Send":
-                _respond(exchange, 200, (), _to_json(self._send(exchange, context)))
+                self._send(exchange, context)
             elif name in methods:
                 _call(name, methods, exchange, context)
             else:
@@ -175,7 +173,7 @@ class Gateway:
             exchange.write(json.dumps({"error": context.error()}).encode() + b"\n")
         exchange.write(b"")
 
-    def _send(self, exchange: Exchange, context: Context) -> Any:
+    def _send(self, exchange: Exchange, context: Context) -> None:
         request = _parse(exchange, holdfast("SendRequest"))
         if not (channel := self._channels.get(request.channel)):
             context.set_trailing_metadata([("holdfast-reason", "SUPERSEDED")])
@@ -186,22 +184,13 @@ class Gateway:
         with self._sending:
             assert not request.commands or request.offset <= channel.received, "a gap"
             for command in request.commands[max(channel.received - request.offset, 0) :]:
-                if command.HasField("enter"):
-                    self._names[command.enter.id] = command.enter.wants[0].name
                 channel.commands.put(command.SerializeToString())
                 channel.received += 1
         if request.probe:
             channel.methods["etcdserverpb.KV/Range"](PROBE, context)
-        obstacles = []
-        if names := {id: self._names[id] for id in request.explain}:
-            # Like a read of one lock, this is one call.
-            lookup = holdfast("GetRequest")(name=names[request.explain[0]]).SerializeToString()
-            found = channel.methods["holdfast.v1.Locks/Get"](lookup, context)
-            holder = holdfast("GetResponse").FromString(found).lock.holder
-            obstacles = [{"id": id, "name": it, "holder": holder} for id, it in names.items()]
         if context.code != Code.OK:
             raise AbortedError
-        return holdfast("SendResponse")(obstacles=obstacles)
+        _respond(exchange, 200, (), {})
 
 
 def _call(name: str, methods: Methods, exchange: Exchange, context: Context) -> None:

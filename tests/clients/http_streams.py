@@ -118,9 +118,13 @@ class Session:
         assert kind in response, response
         return response[kind]
 
-    def enter(self, number: int, *wants: Any, answer: str = "granted") -> Any:
-        self.send({"enter": {"id": number, "wants": wants}})
+    def enter(self, number: int, *wants: Any, answer: str = "granted", **fields: Any) -> Any:
+        self.send({"enter": {"id": number, "wants": wants, **fields}})
         return self.expect(answer)
+
+    def explain(self, number: int) -> Any:
+        self.send({"explain": {"id": number}})
+        return self.expect("explained")
 
     def leave(self, number: int) -> None:
         self.send({"leave": {"id": number}})

@@ -68,7 +68,7 @@ class Scene:
         command = self.prefix + COMMANDS[self.client]
         self.driver = Driver(self.client, variables | self.variables, command)
 
-    def connect(self, *, login: bool = False, **options: float | None) -> None:
+    def connect(self, *, login: bool = False, **options: object) -> None:
         """Starts the client and opens its session. None leaves an option to the client."""
         self.launch(login=login)
         fields = {"ttl": TTL, "grace": GRACE, "owner": "tester", **options}
@@ -131,7 +131,7 @@ class Scene:
 
     def wait(self, name: str, token: int, **options: Any) -> tuple[Call, Any]:
         call, enter = self.enter(lock(name), **options)
-        self.stream.send("queued", id=enter.id, token=token)
+        self.stream.queue(enter, token)
         self.settle()
         return call, enter
 

@@ -1,8 +1,8 @@
 """A server whose answers a test chooses, for exact orders of messages.
 
-By itself it answers only Open, logins, probes, reads of locks, the calls for a writer's lease, and
-while `renews` and `closes` are set, Ping and Close. A try of the name `marker` gets Busy, which
-proves that both sides have read all earlier messages.
+By itself it answers only Open, logins, probes, the calls for a writer's lease, and while `renews`,
+`explains` and `closes` are set, Ping, Explain and Close. A try of the name `marker` gets Busy,
+which proves that both sides have read all earlier messages.
 """
 
 import itertools
@@ -10,7 +10,7 @@ import queue
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -26,7 +26,8 @@ from inbox import Inbox, now
 from messages import etcd, holdfast
 
 MARKER = "marker"
-HOLDER = "the-holder"
+# The usual obstacle of a wait.
+HOLDER = {"owner": "the-holder", "label": "its-label", "token": 1}
 ENDPOINTS = 2
 MAX_CALLS = 64
 KEY_METHODS = ("Range", "Put", "DeleteRange", "Txn")
@@ -67,6 +68,11 @@ STALE_TOKEN = Status(
     "holdfast: stale fencing token",
     is_final=True,
 )
+
+
+def obstacle(enter: Any, holder: Mapping[str, Any] = HOLDER) -> dict[str, Any]:
+    """The fields of Busy, for the first name of the request."""
+    return {"id": enter.id, "name": enter.wants[0].name, "holder": holder, "position": 1}
 
 
 class Stream:
@@ -110,7 +116,14 @@ class Stream:
             self.waiting.discard(fields["id"])
         self.responses.put(holdfast("SessionResponse")(**{kind: fields}).SerializeToString())
 
-    def grant(self, enter: Any, token: int, slot: int = 0, floor: int | None = None) -> None:
+    def queue(self, enter: Any, token: int, holder: Mapping[str, Any] = HOLDER) -> None:
+        """Sends Queued, with an obstacle if the Enter has asked for it."""
+        fields = {"obstacle": obstacle(enter, holder)} if enter.explain else {}
+        self.send("queued", id=enter.id, token=token, **fields)
+
+    def grant(
+        self, enter: Any, token: int, slot: int = 0, floor: int | None = None, **fields: Any
+    ) -> None:
         places = [
             {
                 "name": want.name,
@@ -122,7 +135,7 @@ class Stream:
             }
             for want in sorted(enter.wants, key=lambda want: want.name)
         ]
-        self.send("granted", id=enter.id, token=token, revision=token, places=places)
+        self.send("granted", id=enter.id, token=token, revision=token, places=places, **fields)
 
     def attached(self) -> None:
         """Ends the answer to Attach."""
@@ -177,6 +190,7 @@ class Server:
         # Sessions that name another one are refused.
         self.cluster = "1-1"
         self.renews = True
+        self.explains = True
         self.closes = True
         # The passwords that log in. None accepts any.
         self.passwords: set[str] | None = None
@@ -184,7 +198,6 @@ class Server:
         self.accepts_sessions = threading.Event()
         self.answers_logins = threading.Event()
         self.names_cluster = threading.Event()
-        self.answers_lookups = threading.Event()
         self._answer_all()
         # So many of the first logins never get an answer.
         self.hanging_logins = 0
@@ -200,9 +213,6 @@ class Server:
         self.reports: Inbox[KeyCall] = Inbox()
         # If it is set, each report gets this answer at once.
         self.report_status: Status | None = None
-        # The name in each read of a lock. Unless this status is set, all have the same holder.
-        self.lookups: Inbox[bytes] = Inbox()
-        self.lookup_status: Status | None = None
         # If it is set, OpenWriter gets this answer.
         self.writer_status: Status | None = None
         # The lease in each request of OpenWriter, and the writers' leases that have not ended.
@@ -218,6 +228,8 @@ class Server:
         self.violations: list[str] = []
         self._leases = itertools.count(0x7000_0000_0000_0001)
         self._ttl_of: dict[int, int] = {}
+        # By their lease and id.
+        self._enters: dict[tuple[int, int], Any] = {}
         self._endpoint_of_keys: int | None = None
         self._attaches: dict[tuple[int, int], Stream] = {}
         # The connections that may carry a password.
@@ -268,7 +280,6 @@ class Server:
         self.accepts_sessions.set()
         self.answers_logins.set()
         self.names_cluster.set()
-        self.answers_lookups.set()
 
     def stop(self) -> None:
         self._answer_all()
@@ -284,15 +295,11 @@ class Server:
         return self.streams.take("the same Attach on another stream", lambda it: it.is_racer)
 
     def _get(self, request: bytes, context: grpc.ServicerContext) -> bytes:
-        name = holdfast("GetRequest").FromString(request).name
-        if not name:
+        if holdfast("GetRequest").FromString(request).name:
+            self.violations.append("the client has read a lock, instead of sending Explain")
+        else:
             self._name_cluster(context)
-        self.lookups.put(name)
-        self.answers_lookups.wait()
-        if self.lookup_status:
-            self.lookup_status.apply(context)
-        lock = {"name": name, "holder": {"owner": HOLDER, "token": 1}, "holding": 1}
-        return bytes(holdfast("GetResponse")(lock=lock).SerializeToString())
+        return b""
 
     def _name_cluster(self, context: grpc.ServicerContext) -> None:
         self.askers.append(context.peer())
@@ -430,11 +437,12 @@ class Server:
             stream.is_attached = True
             stream.send("attached", lease=lease, epoch=1, ttl_seconds=ttl)
         else:
-            stream = Stream(endpoint, metadata, first, self._ttl_of[first.attach.lease])
-            attach = first.attach.lease, first.attach.epoch
+            lease = first.attach.lease
+            stream = Stream(endpoint, metadata, first, self._ttl_of[lease])
+            attach = lease, first.attach.epoch
             stream.is_racer = self._attaches.setdefault(attach, stream) is not stream
         stream.peer = context.peer()
-        threading.Thread(target=self._read, args=(stream, requests), daemon=True).start()
+        threading.Thread(target=self._read, args=(stream, lease, requests), daemon=True).start()
         self.streams.put(stream)
         while isinstance(response := self._next_response(stream), bytes):
             yield response
@@ -450,7 +458,7 @@ class Server:
                 if is_due and is_wanted and stream.endpoint not in self.stalled:
                     return b""
 
-    def _read(self, stream: Stream, requests: Iterator[Any]) -> None:
+    def _read(self, stream: Stream, lease: int, requests: Iterator[Any]) -> None:
         for request in requests:
             kind = request.WhichOneof("request")
             if not stream.is_attached or kind in ("open", "attach"):
@@ -458,6 +466,10 @@ class Server:
             if kind == "enter" and request.enter.wants[0].name == MARKER.encode():
                 stream.send("busy", id=request.enter.id, name=MARKER.encode(), position=1)
                 continue
+            if kind == "enter":
+                self._enters[lease, request.enter.id] = request.enter
+            if kind == "explain" and self.explains and request.explain.id in stream.waiting:
+                stream.send("explained", **obstacle(self._enters[lease, request.explain.id]))
             if kind == "ping" and self.renews:
                 stream.renewed.add(request.ping.id)
                 stream.send("renewed", ping_id=request.ping.id)

@@ -32,7 +32,8 @@ def test_one_call_has_the_news_of_all_holds_and_waits(cluster: Cluster) -> None:
     second.enter(1, want("c"))
     second.enter(2, want("a"), want("b"), answer="queued")
     for _ in cluster.endpoints:
-        (obstacle,) = second.post(explain=[1, 2, 3])[1]["obstacles"]
+        second.send(*({"explain": {"id": it}} for it in (1, 3, 2)))
+        obstacle = second.expect("explained")
         assert (obstacle["id"], decoded(obstacle["name"]), obstacle["position"]) == ("2", "b", "1")
         assert (obstacle["holder"]["token"], obstacle["holder"]["owner"]) == (held["token"], "me")
 
@@ -65,7 +66,6 @@ def test_a_repeated_send_has_no_further_effect_and_a_wrong_one_none(cluster: Clu
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"offset": 3, "commands": [enter]}, "BAD_REQUEST"),
         ({"offset": 2, "commands": [ping] * 1025}, "BAD_REQUEST"),
-        ({"explain": [1] * 1025}, "BAD_REQUEST"),
         ({"channel": "mine"}, "BAD_REQUEST"),
         ({"channel": other, "offset": 2, "commands": [enter]}, "SUPERSEDED"),
     ]
@@ -194,9 +194,9 @@ def test_a_session_has_the_rights_of_its_listener() -> None:
         theft = Call(cluster.endpoints[0], "Channels/Listen", attach, log_in(cluster, "other"))
         assert theft.error()["reason"] == "PERMISSION_DENIED"
 
-        assert session.post(explain=[3])[1]["obstacles"][0]["holder"]["user"] == "app"
+        assert session.explain(3)["holder"]["user"] == "app"
         cluster.etcdctl("user", "revoke-role", "app", "app")
-        assert not any("holder" in it for it in session.post(explain=[3])[1].get("obstacles", []))
+        assert "holder" not in session.explain(3)
         session.send({"ping": {"id": 1}})
         assert session.call.error()["reason"] == "PERMISSION_DENIED"
 
@@ -209,7 +209,8 @@ def test_waiters_share_their_commits_and_a_hand_over_takes_one(single: Cluster) 
     session.enter(1, want("a"))
     session.send(*({"enter": {"id": it + 2, "wants": [want("a")]}} for it in range(waiters)))
     assert all(session.expect("queued") for _ in range(waiters))
-    assert len(session.post(explain=list(range(2, waiters + 2)))[1]["obstacles"]) == waiters
+    session.send(*({"explain": {"id": it + 2}} for it in range(waiters)))
+    assert all(session.expect("explained")["holder"] for _ in range(waiters))
     before, hand_overs = entries(), 100
     for number in range(1, hand_overs + 1):
         session.send({"leave": {"id": number}})
