@@ -240,10 +240,12 @@ class Cluster(ExitStack):
         via: list[Proxy] | None = None,
         ttl: int = LONG_TTL,
         timeout: float = 20,
+        hook: dict[str, Any] | None = None,
         **variables: str,
     ) -> Driver:
         driver = self.launch(client, via, **variables)
-        driver.run("connect", ttl=ttl, grace=2, owner=client, timeout=timeout)
+        options = {} if hook is None else {"hook": hook}
+        driver.run("connect", ttl=ttl, grace=2, owner=client, timeout=timeout, **options)
         return driver
 
     def connect_all(

@@ -27,7 +27,7 @@ from messages import etcd, holdfast
 
 MARKER = "marker"
 # The usual obstacle of a wait.
-HOLDER = {"owner": "the-holder", "label": "its-label", "token": 1}
+HOLDER: dict[str, Any] = {"owner": "the-holder", "label": "its-label", "token": 1}
 ENDPOINTS = 2
 MAX_CALLS = 64
 KEY_METHODS = ("Range", "Put", "DeleteRange", "Txn")

@@ -678,6 +678,34 @@ def test_candidates_have_their_values_and_receive_a_transfer(single: Cluster) ->
     assert (transfer.wait(), leader()) == (0, "c")
 
 
+def test_a_label_appears_with_its_holder(single: Cluster) -> None:
+    def holder(name: str) -> tuple[str, str]:
+        place = single.post("/holdfast.v1.Locks/Get", {"name": encoded(name)})["lock"]["holder"]
+        return place["label"], place["kind"]
+
+    label, longest = 'order "7"\n\x1b[2J', "é" * 128
+    for kind, fields in (("LOCK", {}), ("ELECTION", {"value": "v"}), ("ONCE", {"once": "1"})):
+        call(single, "acquire", name=kind, label=label, **fields).expect(200)
+        assert holder(kind) == (label, f"KIND_{kind}")
+        for wait in (0, 0.001):
+            busy = call(single, "acquire", name=kind, label="w", wait_seconds=wait, **fields)
+            problem = busy.expect(409)
+            assert problem["holder"]["label"] == label
+            assert problem["message"].isprintable()
+    refusal = call(single, "acquire", name="a", label=longest + "x").expect(400)
+    assert "label" in refusal["message"]
+    call(single, "acquire", name="a", label=longest).expect(200)
+    assert holder("a") == (longest, "KIND_LOCK")
+
+    campaign, terms = "/holdfast.v1.Elections/Campaign", {"name": encoded("e"), "wait_ms": 0}
+    status, text = post(single, campaign, terms | {"label": longest + "x"}, {})
+    assert (status, "label" in text) == (400, True), text
+    assert single.post(campaign, terms | {"label": label})["elected"]
+    assert holder("e") == (label, "KIND_ELECTION")
+    assert single.post(campaign, terms | {"label": longest})["leader"]["label"] == label
+    assert call(single, "acquire", name="e").expect(409)["holder"]["label"] == label
+
+
 def test_the_json_routes_accept_a_password_but_not_from_other_sites() -> None:
     with Cluster("--bcrypt-cost=4", members=1, auth=True) as cluster:
         cluster.add_user("app", "sé:cret", "app/")

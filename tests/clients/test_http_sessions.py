@@ -1,7 +1,9 @@
 """Sessions over HTTP: Channels/Listen and Channels/Send."""
 
+import itertools
 import json
 import ssl
+import time
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -14,6 +16,9 @@ from cluster import Cluster, await_listener, free_port
 from http_locks import JSON
 from http_streams import Call, Follower, Session, decoded, encoded, want
 from inbox import eventually
+
+# Seconds for which a hold must keep others waiting before its session is notified.
+BLOCKING_AFTER = 10
 
 
 def remove(cluster: Cluster, name: str, token: str) -> None:
@@ -199,6 +204,38 @@ def test_a_session_has_the_rights_of_its_listener() -> None:
         assert "holder" not in session.explain(3)
         session.send({"ping": {"id": 1}})
         assert session.call.error()["reason"] == "PERMISSION_DENIED"
+
+
+def test_a_hold_that_keeps_others_waiting_is_notified_once(cluster: Cluster) -> None:
+    holder, waiter = Session(cluster.endpoints), Session(cluster.endpoints[::-1])
+    notices: list[Any] = []
+    pings = itertools.count(1)
+
+    def renew() -> int:
+        holder.send({"ping": {"id": next(pings)}})
+        while "renewed" not in (response := holder.next()):
+            notices.append(response["blocking"])
+        return len(notices)
+
+    for number, name in enumerate(("awaited", "given-up", "unwanted"), start=1):
+        holder.enter(number, want(name, value="v"), kind="KIND_LOCK")
+    holder.enter(4, want("election"), kind="KIND_ELECTION")
+    waiter.enter(1, want("election"), answer="queued", kind="KIND_ELECTION")
+    waiter.enter(2, want("awaited"), answer="queued", label="patient")
+    assert renew() == renew() == 0
+    # Only together have these two waited for long enough.
+    for number in (3, 4):
+        waiter.enter(number, want("given-up"), answer="queued", label=f"hasty-{number}")
+        time.sleep(0.6 * BLOCKING_AFTER)
+        waiter.leave(number)
+
+    eventually("both holds are notified", lambda: renew() >= 2)
+    assert renew() == renew() == 2
+    assert all(int(it["waited_ms"]) >= 1000 * BLOCKING_AFTER for it in notices)
+    assert sorted(
+        (it["id"], decoded(it["name"]), it.get("waiting"), it.get("gave_up"), it["waiter"]["label"])
+        for it in notices
+    ) == [("1", "awaited", "1", None, "patient"), ("2", "given-up", None, "2", "hasty-4")]
 
 
 def test_waiters_share_their_commits_and_a_hand_over_takes_one(single: Cluster) -> None:
