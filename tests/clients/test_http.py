@@ -692,6 +692,9 @@ def test_a_label_appears_with_its_holder(single: Cluster) -> None:
             problem = busy.expect(409)
             assert problem["holder"]["label"] == label
             assert problem["message"].isprintable()
+    for kind, value in (("lock", "v"), ("election", None)):
+        call(single, "acquire", name=kind, label=label, kind=kind, value=value).expect(200)
+        assert holder(kind) == (label, f"KIND_{kind.upper()}")
     refusal = call(single, "acquire", name="a", label=longest + "x").expect(400)
     assert "label" in refusal["message"]
     call(single, "acquire", name="a", label=longest).expect(200)

@@ -28,8 +28,8 @@ SHORT_TTL = 10
 PAUSE = 1
 # How far a driver's stamps may differ from its library's clock.
 TOLERANCE = 0.05
-# The drivers of the others have an event loop, and ignore the hook's `sleep`.
-SLEEPING_CLIENTS = [it for it in CLIENTS if it in ("threads", "go", "java")]
+# These two ignore the hook's `sleep`.
+SLEEPING_CLIENTS = [it for it in CLIENTS if it not in ("asyncio", "node")]
 
 
 def unruly(word: str) -> str:
