@@ -16,8 +16,8 @@ import java.util.function.Consumer;
  * repeated and may overlap with others. It belongs to the session's thread.
  */
 final class Channel {
-  /** The members' limit for one Send, also for the ids to explain. */
-  static final int MAX_COMMANDS = 1024;
+  /** The members' limit for one Send. */
+  private static final int MAX_COMMANDS = 1024;
 
   private static final int MAX_CHARS = 64 << 10;
   private static final int MAX_OVERLAPPING = 4;
@@ -36,7 +36,6 @@ final class Channel {
   private final Consumer<Break> onBreak;
   private final Deque<Command> unconfirmed = new ArrayDeque<>();
   private final List<Future<?>> sends = new ArrayList<>();
-  private Future<?> question;
   private long offset;
   private double hedgingDelay = Check.PATIENCE;
   private double dueAt = Clock.LONG_AGO;
@@ -74,25 +73,14 @@ final class Channel {
     return new Request(Route.SEND, Map.of("channel", id, "probe", true));
   }
 
-  /** Asks for the obstacles of waiting requests. It replaces an earlier question. */
-  void explain(List<Long> ids, Consumer<Json> onObstacle) {
-    if (question != null) {
-      question.cancel(true);
-    }
-    var request = new Request(Route.SEND, Map.of("channel", id, "explain", ids));
-    question = post(request, answer -> answer.json().list("obstacles").forEach(onObstacle));
-  }
-
-  boolean isExplaining() {
-    return question != null && !question.isDone();
+  /** Whether the commands that wait fill a whole Send. */
+  boolean isFull() {
+    return unconfirmed.size() >= MAX_COMMANDS;
   }
 
   void close() {
     isClosed = true;
     cancelSends();
-    if (question != null) {
-      question.cancel(true);
-    }
   }
 
   private void send() {

@@ -33,6 +33,7 @@ final class Core {
   final Writer writer;
   final Publisher publisher;
   final Session session;
+  final Hook hook;
   final Holds holds = new Holds();
   final Set<Follow> follows = ConcurrentHashMap.newKeySet();
 
@@ -50,6 +51,7 @@ final class Core {
     writer = new Writer(calls);
     publisher = new Publisher(this);
     session = new Session(this);
+    hook = new Hook(context);
   }
 
   /** It opens its session in the background. */
@@ -110,30 +112,35 @@ final class Core {
     }
   }
 
-  /** Makes a request, and returns at once. */
-  Ticket enter(List<Want> wants, Role role, double limit) {
-    var ticket = new Ticket(wants, role, limit, clock.now());
+  /** Makes a request without waiting. The caller must report the end of its wait to the hook. */
+  Ticket enter(List<Want> wants, Role role, double limit, String label) {
+    wants.forEach(Want::requireValid);
     holds.requireAdmitted(role);
+    Hook.Observed observed = hook.requested(wants, role, label);
+    var ticket = new Ticket(wants, role, limit, label, observed, clock.now());
     session.begin(ticket);
     return ticket;
   }
 
   /** Waits for a hold, whose work has not begun. After any exception, the request is leaving. */
-  Hold acquire(List<Want> wants, Role role, double limit) throws InterruptedException {
+  Hold acquire(List<Want> wants, Role role, double limit, String label)
+      throws InterruptedException {
     if (Thread.interrupted()) {
       throw new InterruptedException();
     }
-    Ticket ticket = enter(wants, role, limit);
+    Ticket ticket = enter(wants, role, limit, label);
     try {
       Threads.latch(ticket.answered).await();
     } catch (InterruptedException cancelled) {
       cancel(ticket);
+      hook.cancelled(ticket);
       throw cancelled;
     }
     Hold hold = ticket.answered.join();
     if (hold == null) {
-      throw ticket.failure.get();
+      throw hook.failed(ticket);
     }
+    hook.granted(ticket);
     return hold;
   }
 

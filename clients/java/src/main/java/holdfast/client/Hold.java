@@ -30,6 +30,7 @@ final class Hold {
   final Core core;
   final Ticket ticket;
   final long token;
+  final double grantedAt;
   final Lease lease;
   final Home home;
   private final CompletableFuture<Supplier<HoldfastException>> stopped = new CompletableFuture<>();
@@ -56,10 +57,11 @@ final class Hold {
   private boolean isSignalled;
   private boolean ownsInterrupt;
 
-  Hold(Core core, Ticket ticket, Json grant, Lease lease) {
+  Hold(Core core, Ticket ticket, Json grant, Lease lease, double now) {
     this.core = core;
     this.ticket = ticket;
     this.lease = lease;
+    grantedAt = now;
     home = lease.home();
     token = grant.integer("token");
     setPlaces(grant);
@@ -172,7 +174,7 @@ final class Hold {
 
   HoldfastException lost() {
     String reason = loss == null ? "it has ended" : loss.reason;
-    return new LockLost("the lock " + ticket.names() + " is lost: " + reason);
+    return new LockLost("the lock " + ticket.labelled() + " is lost: " + reason);
   }
 
   /** Why the work must stop, or null. Work that finds a stop here has had its interrupt. */
@@ -287,6 +289,7 @@ final class Hold {
     core.session.release(ticket);
     core.holds.remove(this);
     core.threads.trace("released", () -> "released " + ticket.names() + " with token " + token);
+    core.hook.released(this);
     return true;
   }
 

@@ -42,8 +42,29 @@ public final class Holdfast implements AutoCloseable {
     }
   }
 
-  /** A holder or a waiter. Its value is empty if that has more than 1,024 bytes. */
-  public record Contender(String owner, long token, Bytes value, long weight, long limit) {}
+  /** What a request is for. All kinds share one queue, but only a lock's waiters can be stuck. */
+  public enum Kind {
+    /** A lock, a read lock, a semaphore, a shard, or a place in a group. */
+    LOCK,
+    /** A campaign of {@link Holdfast#lead}, with or without a value. */
+    ELECTION,
+    /** A call of {@link Holdfast#once}. */
+    ONCE;
+
+    final String wireName = "KIND_" + name();
+
+    /** A kind of a later release counts as a lock. */
+    static Kind of(String wireName) {
+      return Stream.of(values()).filter(it -> it.wireName.equals(wireName)).findAny().orElse(LOCK);
+    }
+  }
+
+  /**
+   * A holder or a waiter. Its value is empty if that has more than 1,024 bytes, and its label if
+   * its request has none.
+   */
+  public record Contender(
+      String owner, long token, Bytes value, long weight, long limit, String label, Kind kind) {}
 
   /** The first 1,000 queue entries of a lock, in order. The two numbers count all. */
   public record Queue(
@@ -151,7 +172,8 @@ public final class Holdfast implements AutoCloseable {
   }
 
   /**
-   * Describes up to 16 locks as one, with one token. Their own waits are ignored.
+   * Describes up to 16 locks as one, with one token. Their own waits are ignored, and the first
+   * label among them applies.
    *
    * <p>Such requests cannot deadlock each other. But one occupies its free names while it waits for
    * the others, so it can deadlock with a caller that nests locks of the same names.
@@ -167,7 +189,7 @@ public final class Holdfast implements AutoCloseable {
 
   /** Describes the work with this id, such as a date. All ids of a name take turns at its lock. */
   public Once once(String name, String id) {
-    return new Once(core, new OnceCall.Terms(name, id, OnceCall.DEFAULT_ATTEMPTS, null, 0, 0));
+    return new Once(core, new OnceCall.Terms(name, id, OnceCall.DEFAULT_ATTEMPTS, null, 0, 0, ""));
   }
 
   /**
@@ -189,10 +211,25 @@ public final class Holdfast implements AutoCloseable {
   /** Like {@link #lead(String, String, Task)}. */
   public <E extends Exception> void lead(String name, byte[] value, Task<Held, E> task)
       throws E, InterruptedException {
+    lead(name, value, "", task);
+  }
+
+  /**
+   * Like {@link #lead(String, String, Task)}, with a {@link Lock#label label} for each campaign.
+   */
+  public <E extends Exception> void lead(
+      String name, String value, String label, Task<Held, E> task) throws E, InterruptedException {
+    lead(name, Utf8.encode(value), label, task);
+  }
+
+  /** Like {@link #lead(String, String, String, Task)}. */
+  public <E extends Exception> void lead(
+      String name, byte[] value, String label, Task<Held, E> task) throws E, InterruptedException {
+    String checked = Labels.checked(label);
     List<Want> wants = List.of(Want.exclusive(name, value.clone()));
     Enclosing.refuseDeadlock(core.cluster.identity.home(), wants);
     while (true) {
-      Hold hold = core.acquire(wants, Role.LEADER, Clock.NEVER);
+      Hold hold = core.acquire(wants, Role.LEADER, Clock.NEVER, checked);
       Term term = Term.serve(hold, task, new Held(hold));
       if (term.end() == Term.End.FINAL) {
         term.outcome().<E>get();
@@ -255,7 +292,7 @@ public final class Holdfast implements AutoCloseable {
    * them. All members must pass the same count.
    */
   public Shards shards(String group, int count) {
-    return new Shards(core, new Sharing.Terms(group, count, null, Thread::new));
+    return new Shards(core, new Sharing.Terms(group, count, null, Thread::new, ""));
   }
 
   /**
@@ -410,7 +447,9 @@ public final class Holdfast implements AutoCloseable {
                     it.integer("token"),
                     new Bytes(it.bytes("value")),
                     it.integer("weight"),
-                    it.integer("limit")))
+                    it.integer("limit"),
+                    it.text("label"),
+                    Kind.of(it.text("kind"))))
         .toList();
   }
 }

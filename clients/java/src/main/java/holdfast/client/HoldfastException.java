@@ -14,8 +14,8 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** Others have held the lock for the whole wait. */
   public static final class Busy extends HoldfastException {
-    /** The client that holds a lock, and its fencing token. */
-    public record Holder(String owner, long token) {}
+    /** The client that holds a lock, its fencing token, and its request's label or "". */
+    public record Holder(String owner, long token, String label) {}
 
     private final transient Holder holder;
 
@@ -28,7 +28,7 @@ public abstract sealed class HoldfastException extends RuntimeException {
       this.holder = holder;
     }
 
-    /** The first holder, unless the client could not look it up before the end of the wait. */
+    /** The first holder, unless the cluster has not named it before the end of the wait. */
     public Optional<Holder> holder() {
       return Optional.ofNullable(holder);
     }

@@ -23,15 +23,17 @@ public final class Lock {
   private final Core core;
   private final List<Want> wants;
   private final double wait;
+  private final String label;
 
   Lock(Core core, Want want) {
-    this(core, List.of(want), Clock.NEVER);
+    this(core, List.of(want), Clock.NEVER, "");
   }
 
-  private Lock(Core core, List<Want> wants, double wait) {
+  private Lock(Core core, List<Want> wants, double wait, String label) {
     this.core = core;
     this.wants = wants;
     this.wait = wait;
+    this.label = label;
   }
 
   static Lock all(Core core, List<Lock> locks) {
@@ -42,7 +44,9 @@ public final class Lock {
     Settings.require(
         wants.stream().map(Want::name).distinct().count() == wants.size(),
         "a request must not have a name twice");
-    return new Lock(core, wants, Clock.NEVER);
+    String label =
+        locks.stream().map(it -> it.label).filter(it -> !it.isEmpty()).findFirst().orElse("");
+    return new Lock(core, wants, Clock.NEVER, label);
   }
 
   /**
@@ -50,7 +54,18 @@ public final class Lock {
    * HoldfastException.Unavailable} in an outage. Zero only tries. By default it waits indefinitely.
    */
   public Lock waitAtMost(Duration wait) {
-    return new Lock(core, wants, Settings.limit(wait));
+    return new Lock(core, wants, Settings.limit(wait), label);
+  }
+
+  /**
+   * Returns this lock with a label for its requests, such as a trace id or an order. It appears
+   * beside the owner: in a waiter's {@link Busy} and warning, in {@link Holdfast#queue}, and in the
+   * history. Every user who may read the lock sees it. Null or "" is none.
+   *
+   * @throws HoldfastException.InvalidArgument if it has more than 256 bytes of UTF-8
+   */
+  public Lock label(String label) {
+    return new Lock(core, wants, wait, Labels.checked(label));
   }
 
   /** Returns this lock with a value, which {@link Holdfast#queue} and observers show. */
@@ -64,7 +79,8 @@ public final class Lock {
     return new Lock(
         core,
         wants.stream().map(it -> new Want(it.name(), it.weight(), it.limit(), copy)).toList(),
-        wait);
+        wait,
+        label);
   }
 
   /**
@@ -114,11 +130,14 @@ public final class Lock {
    * Waits for the lock without a thread. If you cancel or complete the future first, the request
    * leaves the queue. Otherwise you must close its result, which is {@link Held#detach detached}.
    * The future completes on a thread of the client, which its dependents may block.
+   *
+   * <p>{@link Options#onLock The hook} receives the request on this thread, the end of the wait on
+   * that of the client, and the end of the hold on the one that closes it. None of them renews.
    */
   public CompletableFuture<Held> acquireAsync() {
     Ticket ticket;
     try {
-      ticket = core.enter(wants, Role.LOCK, wait);
+      ticket = core.enter(wants, Role.LOCK, wait, label);
     } catch (HoldfastException refusal) {
       return CompletableFuture.failedFuture(refusal);
     }
@@ -126,7 +145,8 @@ public final class Lock {
     result.whenComplete(
         (held, failure) -> {
           if (held == null) {
-            core.cancel(ticket);
+            // A grant that crosses this is discarded on its delivery.
+            core.session.release(ticket);
           }
         });
     ticket.answered.thenAcceptAsync(hold -> deliver(ticket, hold, result), core.threads);
@@ -137,6 +157,9 @@ public final class Lock {
    * Like {@link #call}, but no thread waits, and the lock is kept until the work's stage has
    * completed. A loss interrupts no thread, so the work must use {@link Held#onLost} or {@link
    * Held#check}. Cancelling the result ends the wait, but no work that has begun.
+   *
+   * <p>{@link Options#onLock The hook} runs as for {@link #acquireAsync}, and receives the end of
+   * the hold on the thread that completes the stage.
    */
   public <T> CompletableFuture<T> callAsync(
       Work<Held, ? extends CompletionStage<? extends T>, ?> work) {
@@ -160,7 +183,7 @@ public final class Lock {
     if (Double.isInfinite(seconds)) {
       Enclosing.refuseDeadlock(core.cluster.identity.home(), wants);
     }
-    return core.acquire(wants, Role.LOCK, seconds);
+    return core.acquire(wants, Role.LOCK, seconds, label);
   }
 
   private static Held begin(Hold hold, Thread worker) {
@@ -173,12 +196,21 @@ public final class Lock {
     return new Held(hold);
   }
 
-  private static void deliver(Ticket ticket, Hold hold, CompletableFuture<Held> result) {
-    try {
-      if (hold != null && !result.complete(begin(hold, null))) {
+  private void deliver(Ticket ticket, Hold hold, CompletableFuture<Held> result) {
+    if (result.isDone()) {
+      if (hold != null) {
         hold.discard();
-      } else if (hold == null && !result.isDone()) {
-        result.completeExceptionally(ticket.failure.get());
+      }
+      core.hook.cancelled(ticket);
+      return;
+    } else if (hold == null) {
+      result.completeExceptionally(core.hook.failed(ticket));
+      return;
+    }
+    core.hook.granted(ticket);
+    try {
+      if (!result.complete(begin(hold, null))) {
+        hold.discard();
       }
     } catch (HoldfastException stop) {
       result.completeExceptionally(stop);

@@ -4,31 +4,45 @@ import static java.util.stream.Collectors.joining;
 
 import java.lang.System.Logger.Level;
 import java.util.List;
-import java.util.function.Predicate;
-import java.util.stream.Stream;
 
 /**
- * The warning of a wait that lasts long. Two such lines in a log show a deadlock. The text is made
- * on the thread of the log, so a quick grant costs no stack trace.
+ * The warnings of a wait that lasts long, in the waiter's process and in the holder's. Two lines of
+ * waiters in a log show a deadlock. The texts are made on the thread of the log.
  */
 final class LongWait {
   static final int SECONDS = 30;
 
   private LongWait() {}
 
-  static void warn(Core core, Ticket ticket, Json obstacle) {
-    String start = "still waiting for lock " + ticket.names() + " after " + SECONDS + " s";
+  static void warnWaiter(Core core, Ticket ticket) {
+    LockEvent.Obstacle obstacle = ticket.obstacle;
     core.threads.log(
         Level.WARNING,
         "waiting",
-        () -> start + holder(obstacle) + ownLocks(core, ticket.caller) + origin(ticket.caller));
+        () ->
+            "still waiting for lock %s after %s s; %s%s; it asked %s"
+                .formatted(
+                    ticket.labelled(),
+                    SECONDS,
+                    Waits.describe(obstacle),
+                    ownLocks(core, ticket.caller),
+                    ticket.origin()));
   }
 
-  private static String holder(Json obstacle) {
-    Json holder = obstacle.get("holder");
-    return obstacle.has("holder")
-        ? "; it is held by " + holder.text("owner") + " (token " + holder.text("token") + ")"
-        : "; its holder is unknown";
+  static void warnHolder(Core core, Ticket ticket, Json blocking) {
+    long held = Math.round(core.clock.now() - ticket.hold.grantedAt);
+    core.threads.log(
+        Level.WARNING,
+        "blocking",
+        () ->
+            "\"%s\"%s has kept others waiting for %s s; it was taken %s s ago %s; %s"
+                .formatted(
+                    blocking.name("name"),
+                    Labels.suffix(ticket.label),
+                    blocking.integer("waited_ms") / 1000,
+                    held,
+                    ticket.origin(),
+                    waiters(blocking)));
   }
 
   private static String ownLocks(Core core, Thread caller) {
@@ -40,16 +54,12 @@ final class LongWait {
             .collect(joining(", ", "; this caller holds ", ""));
   }
 
-  /** The caller of a wait without a thread has continued, so that has no place in the code. */
-  private static String origin(Thread caller) {
-    Predicate<StackTraceElement> isEntry = it -> Lock.class.getName().equals(it.getClassName());
-    String site =
-        Stream.of(caller.getStackTrace())
-            .dropWhile(isEntry.negate())
-            .dropWhile(isEntry)
-            .findFirst()
-            .map(it -> " at " + it)
-            .orElse("");
-    return "; it asked" + site + " in the thread \"" + caller.getName() + "\"";
+  private static String waiters(Json blocking) {
+    String counts =
+        blocking.integer("waiting") + " waiting and " + blocking.integer("gave_up") + " gave up";
+    Json waiter = blocking.get("waiter");
+    return blocking.has("waiter")
+        ? counts + ", such as \"" + waiter.text("owner") + '"' + Labels.suffix(waiter.text("label"))
+        : counts;
   }
 }

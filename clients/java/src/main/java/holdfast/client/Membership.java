@@ -42,7 +42,7 @@ final class Membership {
   /** Does nothing while it has its place. */
   synchronized void join() {
     if (ticket == null) {
-      Ticket entered = core.enter(place, Role.MEMBER, Clock.NEVER);
+      Ticket entered = core.enter(place, Role.MEMBER, Clock.NEVER, "");
       ticket = entered;
       entered.answered.thenRun(
           () -> {

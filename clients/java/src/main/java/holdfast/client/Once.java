@@ -67,6 +67,20 @@ public final class Once {
         Settings.positive("the retention", retention, 0));
   }
 
+  /** Sets the {@link Lock#label label} of its requests for the lock. */
+  public Once label(String label) {
+    return new Once(
+        core,
+        new OnceCall.Terms(
+            terms.name(),
+            terms.id(),
+            terms.attempts(),
+            terms.maxWait(),
+            terms.retryPause(),
+            terms.retention(),
+            Labels.checked(label)));
+  }
+
   /**
    * Waits for the lock, and runs the work unless the id has succeeded. It returns only if a success
    * is recorded. Work has failed if it throws, is stopped, or returns with its thread interrupted.
@@ -102,6 +116,8 @@ public final class Once {
   private Once with(long attempts, Duration wait, double retryPause, double retention) {
     Settings.require(retention <= OnceCall.MAX_NUMBER, "the retention must be below 2^32 seconds");
     return new Once(
-        core, new OnceCall.Terms(terms.name(), terms.id(), attempts, wait, retryPause, retention));
+        core,
+        new OnceCall.Terms(
+            terms.name(), terms.id(), attempts, wait, retryPause, retention, terms.label()));
   }
 }

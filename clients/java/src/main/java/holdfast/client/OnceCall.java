@@ -33,7 +33,7 @@ final class OnceCall {
   /** What remains of a wait that has run out. 0 would be a try. */
   private static final double LAST_MOMENT = 0.001;
 
-  /** With this value, waiters count as standbys and raise no alert. */
+  /** Before cluster version 7, only this value makes the waiters standbys, which raise no alert. */
   private static final String LOCK_VALUE = "holdfast:once";
 
   /** A wait of null is the default. A pause or retention of 0 is none. */
@@ -43,7 +43,8 @@ final class OnceCall {
       long attempts,
       Duration maxWait,
       double retryPause,
-      double retention) {
+      double retention,
+      String label) {
     /** The key of the record, for people. */
     String key() {
       return "\"" + name + ".once/" + id + "\"";
@@ -139,7 +140,7 @@ final class OnceCall {
       Hold hold = null;
       try {
         double left = Math.min(Math.max(endsAt - clock.now(), LAST_MOMENT), wait);
-        hold = core.acquire(wants, Role.ONCE, left);
+        hold = core.acquire(wants, Role.ONCE, left, terms.label);
         return start(hold, unused);
       } catch (Refused refusal) {
         if (hold != null || !refusal.isPassing() || wait == 0) {

@@ -3,6 +3,7 @@ package holdfast.client;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
+import java.util.function.Consumer;
 
 /**
  * The options of {@link Holdfast#connect(Options)}, which checks them. Each overrides its
@@ -16,6 +17,7 @@ public final class Options {
   Duration timeout;
   Duration watchdog;
   String owner;
+  Consumer<? super LockEvent> onLock;
   String user;
   String password;
   Path passwordFile;
@@ -37,7 +39,8 @@ public final class Options {
         .grace(grace)
         .timeout(timeout)
         .watchdog(watchdog)
-        .owner(owner);
+        .owner(owner)
+        .onLock(onLock);
   }
 
   /** All members, as HOST:PORT or URLs. The default is ETCDCTL_ENDPOINTS, or 127.0.0.1:2379. */
@@ -90,6 +93,34 @@ public final class Options {
   /** The name that others see. The default is HOST:PID. */
   public Options owner(String owner) {
     this.owner = owner;
+    return this;
+  }
+
+  /**
+   * The hook for traces and metrics. It receives each {@link LockEvent.Phase phase} of each request
+   * for a lock, also of those that {@link Holdfast#once}, {@link Holdfast#lead} and {@link
+   * Holdfast#shards} make. It can {@link LockEvent#setLabel label} a request from the current
+   * trace.
+   *
+   * <p>The hook runs on the caller's thread, so it sees that thread's trace and must be
+   * thread-safe. It never runs on the thread that renews the session, so a slow hook delays only
+   * its own call. These phases run on another thread than the one that has made the request:
+   *
+   * <ul>
+   *   <li>{@code WAITED} of {@link Lock#acquireAsync} and {@link Lock#callAsync} runs on a pooled
+   *       thread of the client, which then completes the future or starts the work. That thread has
+   *       no trace, so take the parent of a span from the event's label.
+   *   <li>{@code HELD} runs on the thread that closes the {@link Held}. For {@link Lock#callAsync}
+   *       that is the one that completes the work's stage. If the caller never gets the hold, it is
+   *       the thread of {@code WAITED}.
+   *   <li>A shard that is granted has {@code WAITED} and {@code HELD} on the thread of its task.
+   * </ul>
+   *
+   * <p>What the hook throws changes nothing for the request, and is logged as the event {@code
+   * hook} at most once a minute.
+   */
+  public Options onLock(Consumer<? super LockEvent> hook) {
+    onLock = hook;
     return this;
   }
 

@@ -235,6 +235,24 @@ final class Requests {
     }
   }
 
+  /** Applies the response to an Explain. */
+  void explained(Json obstacle) {
+    Ticket ticket = byId.get(obstacle.integer("id"));
+    if (ticket != null && ticket.hold == null) {
+      Waits.noteObstacle(ticket, obstacle);
+    }
+  }
+
+  /** Warns once that a hold keeps others waiting. Each stream and each leader repeats that. */
+  void blocking(Json blocking) {
+    Ticket ticket = byId.get(blocking.integer("id"));
+    boolean isHeld = ticket != null && ticket.hold != null;
+    if (isHeld && ticket.role == Role.LOCK && !ticket.isReportedAsBlocking) {
+      ticket.isReportedAsBlocking = true;
+      LongWait.warnHolder(core, ticket, blocking);
+    }
+  }
+
   /** Delivers grants and sends commands. Returns when it is due again. */
   double advance(double now, Lease lease, Channel channel) {
     if (now >= reenterAt) {
@@ -244,7 +262,7 @@ final class Requests {
     if (isAttached) {
       // A grant that comes after the lease's time waits for a renewal.
       if (now < lease.stopAt() && lease.home().equals(core.cluster.identity.home())) {
-        grants.forEach((id, grant) -> grant(byId.get(id), grant, lease));
+        grants.forEach((id, grant) -> grant(byId.get(id), grant, lease, now));
         grants.clear();
       }
       send(channel);
@@ -262,6 +280,7 @@ final class Requests {
 
   private void answerWaiter(Ticket ticket, String kind, Json response) {
     unheard.remove(ticket);
+    Waits.noteObstacle(ticket, "busy".equals(kind) ? response : response.get("obstacle"));
     switch (kind) {
       case "queued" -> waits.setQueued(ticket, true);
       case "granted" -> {
@@ -280,7 +299,7 @@ final class Requests {
       case "lost" -> removeWaiter(ticket, response);
       case "busy" -> {
         byId.remove(ticket.id);
-        fail(ticket, () -> Waits.busy(ticket.names() + " is not free", response));
+        fail(ticket, () -> Waits.busy(ticket.names() + " is not free", ticket.obstacle));
       }
       case "refused" -> {
         byId.remove(ticket.id);
@@ -298,7 +317,7 @@ final class Requests {
         ticket.role == Role.LOCK && !"LEASE_ENDED".equals(cause)
             || ticket.role == Role.ONCE && "FORCED".equals(cause);
     if (isFinal) {
-      String text = "the wait for " + ticket.names() + " has ended: " + reason(lost);
+      String text = "the wait for " + ticket.labelled() + " has ended: " + reason(lost);
       fail(ticket, () -> new LockLost(text));
     } else {
       enterAgain(ticket);
@@ -335,8 +354,8 @@ final class Requests {
     return lost.has("reason") ? lost.text("reason") : "another client has removed it";
   }
 
-  private void grant(Ticket ticket, Json grant, Lease lease) {
-    ticket.hold = new Hold(core, ticket, grant, lease);
+  private void grant(Ticket ticket, Json grant, Lease lease, double now) {
+    ticket.hold = new Hold(core, ticket, grant, lease, now);
     noteToken(ticket.hold.token);
     waits.end(ticket);
     holding.add(ticket);
@@ -410,12 +429,27 @@ final class Requests {
       lastId++;
       ticket.id = lastId;
       byId.put(lastId, ticket);
-      var wants = ticket.wants.stream().map(Want::fields).toList();
       int bytes =
           ticket.wants.stream().mapToInt(it -> it.name().length() + it.value().length).sum();
-      var fields = Map.of("id", lastId, "wants", wants, "only_if_free", ticket.isTry());
-      queue(lastId, new Command("enter", fields, bytes));
+      queue(lastId, new Command("enter", enterFields(ticket), bytes + ticket.label.length()));
     }
+  }
+
+  private Map<String, ?> enterFields(Ticket ticket) {
+    var fields = new HashMap<String, Object>();
+    fields.put("id", ticket.id);
+    fields.put("wants", ticket.wants.stream().map(Want::fields).toList());
+    fields.put("kind", ticket.role.kind().wireName);
+    if (ticket.isTry()) {
+      fields.put("only_if_free", true);
+    }
+    if (!ticket.label.isEmpty()) {
+      fields.put("label", ticket.label);
+    }
+    if (ticket.observed != null || waits.needsObstacleAtOnce(ticket)) {
+      fields.put("explain", true);
+    }
+    return fields;
   }
 
   /** Without a stream, the next Attach finds the places. */

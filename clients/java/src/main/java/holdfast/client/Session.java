@@ -404,6 +404,10 @@ final class Session {
     } else if (response.has("closed") && line.isCloseSent) {
       endSession();
       advanceClose();
+    } else if (response.has("explained")) {
+      requests.explained(response.get("explained"));
+    } else if (response.has("blocking")) {
+      requests.blocking(response.get("blocking"));
     } else {
       REQUEST_RESPONSES.stream()
           .filter(response::has)

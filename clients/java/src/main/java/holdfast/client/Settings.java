@@ -16,6 +16,7 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.OptionalDouble;
+import java.util.function.Consumer;
 
 /** The options, the variables and the defaults, combined and checked. */
 final class Settings {
@@ -48,6 +49,9 @@ final class Settings {
 
   final String owner;
 
+  /** Null without a hook. */
+  final Consumer<? super LockEvent> onLock;
+
   /** Empty without a login. */
   final String user;
 
@@ -78,6 +82,7 @@ final class Settings {
     timeout = positive("timeout", options.timeout, 5);
 
     watchdog = positive("watchdog", options.watchdog, Clock.NEVER);
+    onLock = options.onLock;
     owner = options.owner == null ? host() + ":" + ProcessHandle.current().pid() : options.owner;
     require(
         owner.getBytes(UTF_8).length <= MAX_OWNER_BYTES,

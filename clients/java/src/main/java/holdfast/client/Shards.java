@@ -25,14 +25,24 @@ public final class Shards {
   /** With a stable id, a restarted process gets its shards back. The default is unique. */
   public Shards member(String id) {
     Objects.requireNonNull(id);
-    return new Shards(core, new Sharing.Terms(terms.group(), terms.count(), id, terms.threads()));
+    return new Shards(
+        core, new Sharing.Terms(terms.group(), terms.count(), id, terms.threads(), terms.label()));
   }
 
   /** Makes the threads of the work, such as {@code Thread.ofVirtual().factory()}. */
   public Shards threads(ThreadFactory factory) {
     Objects.requireNonNull(factory);
     return new Shards(
-        core, new Sharing.Terms(terms.group(), terms.count(), terms.member(), factory));
+        core,
+        new Sharing.Terms(terms.group(), terms.count(), terms.member(), factory, terms.label()));
+  }
+
+  /** Sets the {@link Lock#label label} of the request for each shard. */
+  public Shards label(String label) {
+    return new Shards(
+        core,
+        new Sharing.Terms(
+            terms.group(), terms.count(), terms.member(), terms.threads(), Labels.checked(label)));
   }
 
   /**

@@ -26,7 +26,7 @@ final class Sharing {
   private static final double SWEEP_INTERVAL = 0.25;
 
   /** The member is null for a unique id. */
-  record Terms(String group, int count, String member, ThreadFactory threads) {}
+  record Terms(String group, int count, String member, ThreadFactory threads, String label) {}
 
   /** A shard that is requested, works or rests. */
   private static final class Claim {
@@ -118,6 +118,7 @@ final class Sharing {
       }
     } else if (!isOwn) {
       core.cancel(claims.remove(number).ticket);
+      core.hook.cancelled(claim.ticket);
     } else if (claim.ticket.answered.isDone()) {
       start(number, claim);
     }
@@ -125,7 +126,7 @@ final class Sharing {
 
   private void request(int number) {
     var want = Want.exclusive(terms.group + "/shard-" + number, new byte[0]);
-    Ticket ticket = core.enter(List.of(want), Role.SHARD, Clock.NEVER);
+    Ticket ticket = core.enter(List.of(want), Role.SHARD, Clock.NEVER, terms.label);
     claims.put(number, new Claim(ticket));
     ticket.answered.thenRun(() -> announce(number));
   }
@@ -133,7 +134,7 @@ final class Sharing {
   private void start(int number, Claim claim) {
     Hold hold = claim.ticket.answered.join();
     if (hold == null) {
-      throw claim.ticket.failure.get();
+      throw core.hook.failed(claim.ticket);
     }
     try {
       Thread thread = terms.threads.newThread(() -> work(number, claim, hold));
@@ -142,6 +143,7 @@ final class Sharing {
     } catch (OutOfMemoryError noThread) {
       String text = "cannot start the work of " + hold.ticket.names() + " yet: ";
       core.threads.warn("no_thread", text + noThread.getMessage());
+      core.hook.granted(claim.ticket);
       hold.discard();
       claim.freeAt = core.clock.now() + Term.PAUSE;
     }
@@ -149,6 +151,7 @@ final class Sharing {
   }
 
   private void work(int number, Claim claim, Hold hold) {
+    core.hook.granted(claim.ticket);
     Term term = Term.serve(hold, task, new Shard(hold, number));
     if (term.end() == Term.End.FINAL && term.outcome().failure() != null) {
       failure.compareAndSet(null, term.outcome().failure());
@@ -213,6 +216,9 @@ final class Sharing {
       }
     }
     for (Claim claim : claims.values()) {
+      if (claim.hold == null) {
+        core.hook.cancelled(claim.ticket);
+      }
       while (claim.hold != null) {
         CountDownLatch change = changed.next();
         if (claim.freeAt < Clock.NEVER) {

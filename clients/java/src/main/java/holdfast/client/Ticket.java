@@ -2,10 +2,12 @@ package holdfast.client;
 
 import static java.util.stream.Collectors.joining;
 
+import java.lang.StackWalker.StackFrame;
 import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Supplier;
 
@@ -18,6 +20,13 @@ import java.util.function.Supplier;
 final class Ticket {
   /** The limit of a read lock. */
   static final long SHARED = (1L << 32) - 1;
+
+  /** The classes between the application and the constructor. */
+  private static final Set<String> ENTRIES =
+      Set.of(Ticket.class.getName(), Core.class.getName(), Lock.class.getName());
+
+  /** Its first batch of frames reaches the application, and it never reads the whole stack. */
+  private static final StackWalker WALKER = StackWalker.getInstance(Set.of(), 10);
 
   enum Role {
     LOCK,
@@ -32,11 +41,24 @@ final class Ticket {
     boolean isJob() {
       return this == LOCK || this == ONCE;
     }
+
+    Holdfast.Kind kind() {
+      return switch (this) {
+        case LEADER -> Holdfast.Kind.ELECTION;
+        case ONCE -> Holdfast.Kind.ONCE;
+        case LOCK, SHARD, MEMBER -> Holdfast.Kind.LOCK;
+      };
+    }
   }
 
   record Want(String name, long weight, long limit, byte[] value) {
     static Want exclusive(String name, byte[] value) {
       return new Want(name, 1, 1, value);
+    }
+
+    void requireValid() {
+      Utf8.requireKey("the name of a lock", name);
+      Names.requireStable(name);
     }
 
     Map<String, ?> fields() {
@@ -49,6 +71,10 @@ final class Ticket {
 
   final List<Want> wants;
   final Role role;
+  final String label;
+
+  /** Null unless the hook receives its phases. */
+  final Hook.Observed observed;
 
   /** The limit of its wait. 0 only tries. */
   final double limit;
@@ -67,25 +93,50 @@ final class Ticket {
   /** It makes the exception on the thread that throws it. */
   volatile Supplier<HoldfastException> failure;
 
+  /** The latest one that the cluster has named, or null. */
+  volatile LockEvent.Obstacle obstacle;
+
   // These belong to the session's thread.
   final Deque<Relax> relaxing = new ArrayDeque<>();
   long id;
   Hold hold;
+  boolean isReportedAsBlocking;
 
-  Ticket(List<Want> wants, Role role, double limit, double now) {
-    for (Want want : wants) {
-      Utf8.requireKey("the name of a lock", want.name);
-      Names.requireStable(want.name);
-    }
+  /** The application's call. It is null for a standby, which no warning names. */
+  private final StackFrame site;
+
+  Ticket(
+      List<Want> wants, Role role, double limit, String label, Hook.Observed observed, double now) {
     this.wants = wants;
     this.role = role;
     this.limit = limit;
+    this.label = observed == null ? label : observed.label;
+    this.observed = observed;
     beganAt = now;
+    site =
+        role == Role.LOCK
+            ? WALKER.walk(
+                frames ->
+                    frames
+                        .filter(it -> !ENTRIES.contains(it.getClassName()))
+                        .findFirst()
+                        .orElse(null))
+            : null;
   }
 
   /** Its names, for people. */
   String names() {
     return wants.stream().map(it -> "\"" + it.name + "\"").collect(joining(", "));
+  }
+
+  /** Its names with its label. */
+  String labelled() {
+    return names() + Labels.suffix(label);
+  }
+
+  /** Where it was made, for people. */
+  String origin() {
+    return (site == null ? "" : "at " + site + " ") + "in the thread \"" + caller.getName() + '"';
   }
 
   boolean isTry() {

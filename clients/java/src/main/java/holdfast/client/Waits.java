@@ -2,8 +2,8 @@ package holdfast.client;
 
 import holdfast.client.HoldfastException.Busy;
 import holdfast.client.HoldfastException.Unavailable;
+import holdfast.client.LockEvent.Obstacle;
 import holdfast.client.Ticket.Role;
-import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.HashMap;
 import java.util.LinkedHashSet;
@@ -15,14 +15,15 @@ import java.util.function.BiConsumer;
 import java.util.function.Supplier;
 
 /**
- * Ends the waits that run out, and warns of long ones. Both name the obstacle, which is read
+ * Ends the waits that run out, and warns of long ones. Both name the obstacle, which is asked for
  * shortly before, so that no caller waits for that. It belongs to the session's thread.
  */
 final class Waits {
-  /** The holder is read this long before it is needed, but not in the first half of a wait. */
-  private static final double LOOKUP_LEAD = 1;
+  /** An Explain is sent this long before its response is needed. */
+  private static final double EXPLAIN_LEAD = 0.5;
 
-  private static final double LOOKUP_INTERVAL = 1.0 / 16;
+  /** A wait below this has no time for an Explain, so its Enter asks for the obstacle. */
+  private static final double SHORT_WAIT = 1;
 
   /** A wait that has run out before its first answer is looked at this often. */
   private static final double OVERDUE_INTERVAL = 0.1;
@@ -32,9 +33,11 @@ final class Waits {
     final long serial;
     double endsAt;
     double warnAt;
-    double lookUpAt;
+    double explainAt;
     boolean wasQueued;
-    Json obstacle = new Json(null);
+
+    /** Its warning or its end is near, so each new Queued calls for an Explain. */
+    boolean needsObstacle;
 
     Wait(Ticket ticket, long serial) {
       this.ticket = ticket;
@@ -42,11 +45,12 @@ final class Waits {
     }
 
     double dueAt() {
-      return Math.min(lookUpAt, Math.min(warnAt, endsAt));
+      return Math.min(explainAt, Math.min(warnAt, endsAt));
     }
 
-    void scheduleLookUp() {
-      lookUpAt = Math.min(warnAt, endsAt) - Math.min(LOOKUP_LEAD, ticket.limit / 2);
+    void scheduleExplain() {
+      needsObstacle = false;
+      explainAt = ticket.limit < SHORT_WAIT ? Clock.NEVER : Math.min(warnAt, endsAt) - EXPLAIN_LEAD;
     }
   }
 
@@ -59,8 +63,9 @@ final class Waits {
   /** The requests that the cluster has put behind another one. */
   private final Set<Ticket> queued = new LinkedHashSet<>();
 
-  private final Set<Wait> unexplained = new LinkedHashSet<>();
-  private double lookedUpAt = Clock.LONG_AGO;
+  /** Those among them whose Explain is due. */
+  private final Set<Ticket> unexplained = new LinkedHashSet<>();
+
   private long lastSerial;
 
   Waits(Core core, BiConsumer<Ticket, Supplier<HoldfastException>> fail) {
@@ -68,16 +73,28 @@ final class Waits {
     this.fail = fail;
   }
 
-  /** The response names the first lock that a request lacks, and perhaps its holder. */
-  static Busy busy(String text, Json obstacle) {
-    if (!obstacle.has("holder")) {
-      return new Busy(text + ": the holder is unknown");
+  /** Remembers the first lock that a request lacks, if the response names its holder. */
+  static void noteObstacle(Ticket ticket, Json response) {
+    if (response.has("holder")) {
+      Json first = response.get("holder");
+      var holder =
+          new Busy.Holder(first.text("owner"), first.integer("token"), first.text("label"));
+      ticket.obstacle = new Obstacle(response.name("name"), holder);
     }
-    Json first = obstacle.get("holder");
-    var holder = new Busy.Holder(first.text("owner"), first.integer("token"));
-    String held = ": \"%s\" is held by \"%s\" with token %s";
-    return new Busy(
-        text + held.formatted(obstacle.name("name"), holder.owner(), holder.token()), holder);
+  }
+
+  /** The obstacle may be null. */
+  static Busy busy(String text, Obstacle obstacle) {
+    return new Busy(text + ": " + describe(obstacle), obstacle == null ? null : obstacle.holder());
+  }
+
+  static String describe(Obstacle obstacle) {
+    if (obstacle == null) {
+      return "the holder is unknown";
+    }
+    Busy.Holder holder = obstacle.holder();
+    return "\"%s\" is held by \"%s\"%s with token %s"
+        .formatted(obstacle.name(), holder.owner(), Labels.suffix(holder.label()), holder.token());
   }
 
   void begin(Ticket ticket) {
@@ -89,26 +106,39 @@ final class Waits {
     var wait = new Wait(ticket, lastSerial);
     wait.endsAt = ticket.beganAt + (ticket.isTry() ? core.settings.timeout : ticket.limit);
     wait.warnAt = warns ? ticket.beganAt + LongWait.SECONDS : Clock.NEVER;
-    wait.scheduleLookUp();
+    wait.scheduleExplain();
     waits.put(ticket, wait);
     timers.add(wait);
   }
 
   void end(Ticket ticket) {
-    queued.remove(ticket);
+    setQueued(ticket, false);
     Wait wait = waits.remove(ticket);
     if (wait != null) {
       timers.remove(wait);
-      unexplained.remove(wait);
     }
   }
 
   void setQueued(Ticket ticket, boolean isQueued) {
     if (!isQueued) {
       queued.remove(ticket);
-    } else if (queued.add(ticket) && waits.containsKey(ticket)) {
-      waits.get(ticket).wasQueued = true;
+      unexplained.remove(ticket);
+      return;
     }
+    queued.add(ticket);
+    Wait wait = waits.get(ticket);
+    if (wait != null) {
+      wait.wasQueued = true;
+      if (wait.needsObstacle) {
+        unexplained.add(ticket);
+      }
+    }
+  }
+
+  /** Whether a wait that enters now has no time for an Explain. A try needs none. */
+  boolean needsObstacleAtOnce(Ticket ticket) {
+    Wait wait = waits.get(ticket);
+    return wait != null && !ticket.isTry() && (ticket.limit < SHORT_WAIT || wait.needsObstacle);
   }
 
   boolean hasQueued() {
@@ -127,36 +157,35 @@ final class Waits {
         timers.add(wait);
       }
     }
-    double dueAt = timers.isEmpty() ? Clock.NEVER : timers.first().dueAt();
-    if (unexplained.isEmpty() || channel == null) {
-      return dueAt;
+    // The rest waits for the end of a Send, so that a Ping is never behind many of them.
+    for (var due = unexplained.iterator();
+        channel != null && due.hasNext() && !channel.isFull(); ) {
+      channel.add("explain", Map.of("id", due.next().id));
+      due.remove();
     }
-    double lookUpAt = lookedUpAt + (channel.isExplaining() ? LOOKUP_LEAD : LOOKUP_INTERVAL);
-    if (now < lookUpAt) {
-      return Math.min(dueAt, lookUpAt);
-    }
-    lookUp(now, channel);
-    return Math.min(dueAt, now + LOOKUP_INTERVAL);
+    return timers.isEmpty() ? Clock.NEVER : timers.first().dueAt();
   }
 
   /** Returns whether the wait continues. */
   private boolean step(Wait wait, double now, boolean isConnected) {
     Ticket ticket = wait.ticket;
-    Json obstacle = wait.obstacle;
-    if (now >= wait.lookUpAt) {
-      wait.lookUpAt = Clock.NEVER;
-      unexplained.add(wait);
+    if (now >= wait.explainAt) {
+      wait.explainAt = Clock.NEVER;
+      wait.needsObstacle = true;
+      if (queued.contains(ticket)) {
+        unexplained.add(ticket);
+      }
     }
     if (now >= wait.warnAt) {
       wait.warnAt = Clock.NEVER;
-      wait.scheduleLookUp();
-      LongWait.warn(core, ticket, obstacle);
+      wait.scheduleExplain();
+      LongWait.warnWaiter(core, ticket);
     }
     if (now < wait.endsAt) {
       return true;
     } else if (isConnected && queued.contains(ticket)) {
       String text = ticket.names() + " was not granted within " + seconds(ticket.limit) + " s";
-      fail.accept(ticket, () -> busy(text, obstacle));
+      fail.accept(ticket, () -> busy(text, ticket.obstacle));
       return false;
     } else if (!wait.wasQueued && now < ticket.beganAt + core.settings.timeout) {
       // Even a short wait gets the time of one call to find out whether the lock is free.
@@ -167,28 +196,6 @@ final class Waits {
     String text = "no response for " + ticket.names() + " in time: " + why;
     fail.accept(ticket, () -> new Unavailable(text));
     return false;
-  }
-
-  private void lookUp(double now, Channel channel) {
-    lookedUpAt = now;
-    var asked = new HashMap<Long, Wait>();
-    for (var due = unexplained.iterator(); due.hasNext() && asked.size() < Channel.MAX_COMMANDS; ) {
-      Wait wait = due.next();
-      if (queued.contains(wait.ticket)) {
-        asked.put(wait.ticket.id, wait);
-        due.remove();
-      }
-    }
-    if (!asked.isEmpty()) {
-      channel.explain(
-          new ArrayList<>(asked.keySet()),
-          obstacle -> {
-            Wait wait = asked.get(obstacle.integer("id"));
-            if (wait != null) {
-              wait.obstacle = obstacle;
-            }
-          });
-    }
   }
 
   private static double seconds(double exact) {

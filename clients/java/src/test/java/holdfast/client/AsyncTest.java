@@ -138,7 +138,7 @@ class AsyncTest extends Scene {
     session.busy.add("a");
     var tried = client.lock("a").waitAtMost(Duration.ZERO).acquireAsync();
     assertEquals(
-        Optional.of(new Busy.Holder("web:7", 42)),
+        Optional.of(new Busy.Holder("web:7", 42, "order 7")),
         assertInstanceOf(Busy.class, failure(tried)).holder());
     var waiting = client.lock("a").acquireAsync();
     client.close();

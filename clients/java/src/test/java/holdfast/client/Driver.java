@@ -107,6 +107,49 @@ final class Driver {
     return fields;
   }
 
+  private static void onLock(Json hook, LockEvent event) {
+    boolean isUnlabelled = event.phase() == LockEvent.Phase.REQUESTED && event.label().isEmpty();
+    if (isUnlabelled && hook.has("label")) {
+      event.setLabel(hook.text("label"));
+    }
+    var shown = fields("phase", lower(event.phase()), "names", event.names());
+    shown.put("kind", lower(event.kind()));
+    shown.put("label", event.label());
+    shown.put("waited", event.waited().toNanos() / 1e9);
+    shown.put("held", event.held().toNanos() / 1e9);
+    shown.put("outcome", event.outcome().map(Driver::lower).orElse(null));
+    shown.put("token", event.token().isPresent() ? event.token().getAsLong() : null);
+    shown.put("obstacle", event.obstacle().map(Driver::obstacle).orElse(null));
+    emit("hook", "hook", shown);
+    if (hook.has("sleep")) {
+      Threads.uninterruptibly(
+          () -> {
+            Thread.sleep(Math.round(hook.number("sleep") * 1000));
+            return null;
+          });
+    }
+    if (hook.isSet("fail")) {
+      throw new IllegalStateException("the hook has failed");
+    }
+  }
+
+  private static Map<String, Object> obstacle(LockEvent.Obstacle obstacle) {
+    HoldfastException.Busy.Holder holder = obstacle.holder();
+    return fields(
+        "name",
+        obstacle.name(),
+        "owner",
+        holder.owner(),
+        "label",
+        holder.label(),
+        "token",
+        holder.token());
+  }
+
+  private static String lower(Enum<?> constant) {
+    return constant.name().toLowerCase(Locale.ROOT);
+  }
+
   private static void hang() {
     Threads.uninterruptibly(
         () -> {
@@ -149,6 +192,9 @@ final class Driver {
         String message = failure.getMessage() == null ? failure.toString() : failure.getMessage();
         done =
             fields("error", ERRORS.getOrDefault(failure.getClass(), "other"), "message", message);
+        if (failure instanceof HoldfastException.Busy busy) {
+          done.put("holder_label", busy.holder().map(it -> it.label()).orElse(null));
+        }
       }
       emit("done", done);
     }
@@ -161,11 +207,12 @@ final class Driver {
         case "set_endpoints" -> client.setEndpoints(text("value"));
         case "set_login" -> client.setLogin(text("name"), text("value"));
         case "acquire" -> acquire();
-        case "lead" -> client.lead(text("name"), value(), this::work);
+        case "lead" -> client.lead(text("name"), value(), text("label"), this::work);
         case "shards" ->
             client
                 .shards(text("name"), (int) json.integer("count"))
                 .member(text("member"))
+                .label(text("label"))
                 .run(this::work);
         case "group" -> group();
         case "observe" -> observe();
@@ -214,6 +261,7 @@ final class Driver {
       var options = new Options().owner(optional("owner"));
       options.ttl(duration("ttl")).grace(duration("grace")).watchdog(duration("watchdog"));
       options.timeout(json.has("timeout") ? duration("timeout") : TIMEOUT);
+      options.onLock(json.has("hook") ? event -> onLock(json.get("hook"), event) : null);
       String name = System.getenv().getOrDefault("HOLDFAST_CLIENT_DEFECT", "none");
       Defect defect = Defect.valueOf(name.toUpperCase(Locale.ROOT).replace('-', '_'));
       DoubleSupplier shifted = () -> System.nanoTime() / 1e9 + jumped;
@@ -239,6 +287,7 @@ final class Driver {
 
     private void acquire() throws InterruptedException {
       Lock lock = client.all(json.list("wants").stream().map(this::lock).toArray(Lock[]::new));
+      lock = lock.label(text("label")).value(value());
       (json.has("wait") ? lock.waitAtMost(duration("wait")) : lock).run(this::work);
     }
 
@@ -253,7 +302,7 @@ final class Driver {
     }
 
     private Map<String, Object> once() throws InterruptedException {
-      Once once = client.once(text("name"), text("run"));
+      Once once = client.once(text("name"), text("run")).label(text("label"));
       once = json.has("attempts") ? once.attempts(json.integer("attempts")) : once;
       once = json.isSet("unlimited") ? once.unlimitedAttempts() : once;
       once = json.has("wait") ? once.waitAtMost(duration("wait")) : once;

@@ -4,9 +4,10 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.util.List;
+import java.util.concurrent.Future;
 import org.junit.jupiter.api.Test;
 
-/** The warning of a wait that lasts long. */
+/** The warnings of a wait that lasts long. */
 class LongWaitTest extends Scene {
   @Test
   void itNamesTheOwnLocksAndTheCallerOnceAndStandbysAreSilent() throws Exception {
@@ -27,6 +28,26 @@ class LongWaitTest extends Scene {
     renewAfter(30);
     core.threads.logged().await();
     assertEquals(List.of(text), texts.stream().filter(it -> it.startsWith("still")).toList());
+  }
+
+  @Test
+  void aHolderReportsOnceWhereItHasTakenItsLockEvenIfThatCallHasReturned() throws Exception {
+    Holdfast client = connect();
+    start(() -> transferLater(client)).result().get().get();
+    session.complain("b");
+    session.complain("b");
+    renewAfter(STOP - 100);
+    core.threads.logged().await();
+    assertEquals(List.of("blocking"), events);
+    String text = texts.get(0);
+    assertTrue(text.startsWith("\"b\" (label \"a\\nb\") has kept others waiting for 12 s; "), text);
+    assertTrue(text.contains("LongWaitTest.transferLater(LongWaitTest.java:"), text);
+    assertTrue(text.contains(" in the thread \"application\"; "), text);
+    assertTrue(text.endsWith("\"web:7\" (label \"order 7\")"), text);
+  }
+
+  private static Future<Held> transferLater(Holdfast client) {
+    return client.lock("b").label("a\nb").acquireAsync();
   }
 
   private static Held transfer(Holdfast client) throws InterruptedException {

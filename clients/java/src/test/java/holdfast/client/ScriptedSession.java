@@ -11,7 +11,7 @@ import java.util.concurrent.LinkedBlockingQueue;
 
 /** The members' side of one session. It grants each name that is not among the busy ones. */
 final class ScriptedSession {
-  static final Map<String, ?> HOLDER = Map.of("owner", "web:7", "token", "42");
+  static final Map<String, ?> HOLDER = Map.of("owner", "web:7", "token", "42", "label", "order 7");
 
   final Set<String> busy = ConcurrentHashMap.newKeySet();
 
@@ -31,7 +31,12 @@ final class ScriptedSession {
     return places.values().stream().map(ScriptedSession::name).toList();
   }
 
-  /** The same for those that have left. */
+  /** The labels of the same requests. */
+  synchronized List<String> labels() {
+    return places.values().stream().map(it -> it.text("label")).toList();
+  }
+
+  /** The first names of those that have left. */
   synchronized List<String> left() {
     return List.copyOf(left);
   }
@@ -51,6 +56,28 @@ final class ScriptedSession {
         });
   }
 
+  /** Reports that the holders of the name keep another client waiting. */
+  synchronized void complain(String name) {
+    places.forEach(
+        (id, enter) -> {
+          if (name(enter).equals(name)) {
+            respond(
+                "blocking",
+                Map.of(
+                    "id",
+                    id,
+                    "name",
+                    Utf8.encode(name),
+                    "waited_ms",
+                    12_000,
+                    "waiting",
+                    1,
+                    "waiter",
+                    HOLDER));
+          }
+        });
+  }
+
   Answer listen(Connection.Listener listener) throws InterruptedException {
     BlockingQueue<Map<String, ?>> own = new LinkedBlockingQueue<>();
     String id = attach(own);
@@ -65,11 +92,7 @@ final class ScriptedSession {
     if (send.text("channel").equals(String.valueOf(channel))) {
       commands.stream().skip(offset - send.integer("offset")).forEach(this::apply);
     }
-    var obstacles = new ArrayList<Map<String, ?>>();
-    for (Json id : send.list("explain")) {
-      obstacles.add(obstacle(((Number) id.value()).longValue(), "name"));
-    }
-    return Map.of("obstacles", obstacles);
+    return Map.of();
   }
 
   private synchronized String attach(BlockingQueue<Map<String, ?>> own) {
@@ -87,6 +110,9 @@ final class ScriptedSession {
       respond("renewed", Map.of("ping_id", command.get("ping").integer("id")));
     } else if (command.has("close")) {
       respond("closed", Map.of());
+    } else if (command.has("explain")) {
+      long id = command.get("explain").integer("id");
+      respond("explained", obstacle(id, name(places.get(id))));
     } else if (command.has("leave")) {
       long id = command.get("leave").integer("id");
       left.add(name(places.remove(id)));
@@ -101,7 +127,9 @@ final class ScriptedSession {
 
   private void report(Json enter) {
     long id = enter.integer("id");
-    if (isBusy(enter)) {
+    if (isBusy(enter) && enter.isSet("explain")) {
+      respond("queued", Map.of("id", id, "token", id, "obstacle", obstacle(id, name(enter))));
+    } else if (isBusy(enter)) {
       respond("queued", Map.of("id", id, "token", id));
     } else {
       beforeGrant.run();
