@@ -20,6 +20,8 @@ R = TypeVar("R")
 PATIENCE = 60
 #: The lease for numbered writes.
 WRITER = 9
+#: The holder of the lock "busy".
+HOLDER = pb.Place(3, "rival", label="order\n7")
 
 
 class Failure(NamedTuple):
@@ -110,7 +112,7 @@ class Member:
         context.add_callback(lambda: answers.put(None))
         self._pool.submit(self._serve, requests, answers)
         while answer := answers.get():
-            yield _codec.encode_oneof(get_args(pb.Response), answer)
+            yield _codec.encode_oneof(pb.RESPONSES, answer)
 
     def _serve(self, requests: Iterator[bytes], answers: SimpleQueue[pb.Response | None]) -> None:
         for data in requests:
@@ -119,8 +121,13 @@ class Member:
             match request:
                 case pb.Open():
                     answers.put(pb.Attached(7, 1, self.ttl))
-                case pb.Enter(id, (pb.Want(b"busy"),), only_if_free):
-                    answers.put(pb.Busy(id, b"busy") if only_if_free else pb.Queued(id, id))
+                case pb.Enter(id, (pb.Want(b"busy"),), only_if_free, explain=explain):
+                    busy = pb.Busy(id, b"busy", HOLDER)
+                    answers.put(
+                        busy if only_if_free else pb.Queued(id, id, busy if explain else None)
+                    )
+                case pb.Explain(id):
+                    answers.put(pb.Explained(id, b"busy", HOLDER))
                 case pb.Enter(id, wants):
                     places = tuple(
                         pb.Held(it.name, it.name + b"/key", it.weight, it.limit) for it in wants

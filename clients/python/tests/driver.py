@@ -11,6 +11,8 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -84,6 +86,8 @@ class Call:
             if isinstance(error, RuntimeError) and "not reentrant" in str(error):
                 name = "invalid"
             result.update(error=name, message=str(error) or name)
+            if isinstance(error, holdfast.Busy):
+                result["holder_label"] = error.label
             if name == "other":
                 traceback.print_exc()
         self.emit("done", **result)
@@ -202,9 +206,23 @@ class Driver:
 
     def now_connect(self, command: Command) -> None:
         options = {name: command.get(name) for name in ("ttl", "grace", "owner", "watchdog")}
+        if (hook := command.get("hook")) is not None:
+            options["on_lock"] = partial(self.on_lock, hook)
         self.client = self.client_type(timeout=command.get("timeout", TIMEOUT_SECONDS), **options)
         logging.getLogger("holdfast_client").setLevel(logging.DEBUG)
         logging.getLogger("holdfast_client").addHandler(Log(command.get("blocks", False)))
+
+    def on_lock(self, hook: Command, event: holdfast.LockEvent) -> None:
+        if event.phase == "requested":
+            event.label = event.label or hook.get("label", "")
+        names = ("phase", "names", "kind", "label", "waited", "held", "outcome", "token")
+        fields = {name: getattr(event, name) for name in names}
+        obstacle = asdict(event.obstacle) if event.obstacle else None
+        Call({"id": "hook"}).emit("hook", obstacle=obstacle, **fields)
+        if self.client_type is holdfast.Client:
+            time.sleep(hook.get("sleep", 0))
+        if hook.get("fail"):
+            raise RuntimeError("the hook has failed")
 
     def now_status(self, command: Command) -> Result:
         return {"result": self.client.status().connected}
@@ -231,12 +249,17 @@ class Driver:
         def one(want: Command) -> Any:
             if want["kind"] == "semaphore":
                 return self.client.semaphore(want["name"], want["limit"], weight=want["weight"])
-            return getattr(self.client, want["kind"])(want["name"])
+            if want["kind"] == "read":
+                return self.client.read(want["name"])
+            return self.client.lock(
+                want["name"], value=Call(command).encode(command.get("value", ""))
+            )
 
-        return self.client.all(*map(one, command["wants"]), wait=command.get("wait"))
+        wait, label = command.get("wait"), command.get("label")
+        return self.client.all(*map(one, command["wants"]), wait=wait, label=label)
 
     def once(self, command: Command, work: Callable[[Any], object]) -> Any:
-        names = ("attempts", "wait", "retention", "retry_pause")
+        names = ("attempts", "wait", "retention", "retry_pause", "label")
         options = {it: command[it] for it in names if it in command}
         if command.get("unlimited"):
             options["attempts"] = None
@@ -325,6 +348,7 @@ class Threads(Driver):
 
     def perform(self, call: Call, command: Command) -> Result:
         client: holdfast.Client = self.client
+        label = command.get("label")
         match command["do"]:
             case "acquire":
                 call.lock = call.cancelled_by(self.request(command))
@@ -334,15 +358,15 @@ class Threads(Driver):
                 done = self.once(command, lambda attempt: self.work(call, attempt))
                 return {"ran": done.ran, "attempt": done.attempt}
             case "lead":
-                value = call.encode(command["value"])
-                for term in call.cancelled_by(client.lead(command["name"], value=value)):
+                name, value = command["name"], call.encode(command["value"])
+                for term in call.cancelled_by(client.lead(name, value=value, label=label)):
                     with term:
                         if self.work(call, term):
                             break
             case "shards":
                 name, count, member = command["name"], command["count"], command["member"]
-                shards = call.cancelled_by(client.shards(name, count=count, member=member))
-                shards.run(lambda shard: self.work(call, shard))
+                shards = client.shards(name, count=count, member=member, label=label)
+                call.cancelled_by(shards).run(lambda shard: self.work(call, shard))
             case "group":
                 with client.group(command["name"], member=command["member"]) as group:
                     for members in call.cancelled_by(group):
@@ -428,6 +452,7 @@ class Asyncio(Driver):
 
     async def perform(self, call: Call, command: Command) -> Result:
         client: aio.Client = self.client
+        label = command.get("label")
 
         async def work(guard: aio.Held) -> None:
             await self.work(call, guard)
@@ -441,10 +466,11 @@ class Asyncio(Driver):
                 done = await self.once(command, work)
                 return {"ran": done.ran, "attempt": done.attempt}
             case "lead":
-                await client.lead(command["name"], work, value=call.encode(command["value"]))
+                name, value = command["name"], call.encode(command["value"])
+                await client.lead(name, work, value=value, label=label)
             case "shards":
                 name, count, member = command["name"], command["count"], command["member"]
-                await client.shards(name, work, count=count, member=member)
+                await client.shards(name, work, count=count, member=member, label=label)
             case "group":
                 async with client.group(command["name"], member=command["member"]) as group:
                     async for members in group:

@@ -44,7 +44,20 @@ def test_a_ping_overtakes_a_flood_of_commands() -> None:
     bench.step(steps.Release(MOST_UNANSWERED + 1), after=4)
     assert bench.sent() == [pb.Ping(1)]
     bench.receive(pb.Queued(1, 50))
-    assert bench.sent() == [pb.Enter(MOST_UNANSWERED + 2, (WANT,))]
+    assert bench.sent() == [pb.Enter(MOST_UNANSWERED + 2, (WANT,), kind=pb.Kind.LOCK)]
+
+
+def test_an_explain_follows_queued_and_needs_no_answer() -> None:
+    bench = Bench()
+    bench.step(steps.Acquire(1, (WANT,)))
+    bench.attached()
+    bench.step(steps.Explain(1))
+    assert not bench.sent()
+    bench.receive(pb.Queued(1, 50))
+    assert bench.sent() == [pb.Explain(1)]
+    assert bench.machine.deadline() == Bench().wait().machine.deadline()
+    bench.receive(pb.Explained(1, b"a"))
+    assert bench.actions == [steps.Notify(1, pb.Explained(1, b"a"))]
 
 
 def test_a_refused_leave_is_repeated_on_a_new_stream() -> None:
@@ -80,7 +93,7 @@ def test_a_member_of_a_group_enters_again_after_a_loss() -> None:
     bench.attached()
     bench.receive(pb.Granted(1, 50))
     bench.receive(pb.Lost(1, cause=3))
-    assert bench.sent() == [pb.Leave(1), pb.Enter(2, (WANT,))]
+    assert bench.sent() == [pb.Leave(1), pb.Enter(2, (WANT,), kind=pb.Kind.LOCK)]
 
 
 @pytest.mark.parametrize("saw_queued", [False, True])

@@ -5,7 +5,8 @@
         bill(held.token)
 
 This is the client for threads; `holdfast_client.aio` is for asyncio. Start at `connect`, `Client`
-and `Held`. The logger `holdfast_client` reports lost locks and connections.
+and `Held`. The logger `holdfast_client` reports lost locks and connections, long waits, and holds
+that keep others waiting. For traces and metrics, see `LockEvent`.
 
 A process that is paused can lose its lock without noticing in time, and so can one whose calls
 keep the GIL for more than a tenth of the TTL each. Only a fence keeps its late writes out: pass
@@ -34,6 +35,7 @@ from ._errors import (
     Unsupported,
 )
 from ._holds import Ask, Place
+from ._hook import Kind, LockEvent, Obstacle
 from ._jobs import Contender, Leader, Queue
 from ._once import Done
 from ._settings import Options
@@ -73,10 +75,13 @@ __all__ = [
     "Held",
     "HoldfastError",
     "InvalidArgument",
+    "Kind",
     "Leader",
     "Lock",
+    "LockEvent",
     "LockLost",
     "Observer",
+    "Obstacle",
     "Options",
     "OutcomeUnknown",
     "PermissionDenied",

@@ -22,7 +22,7 @@ from ._keys import Keys
 from ._loop import Routine
 from ._machine import CLOSE_SECONDS
 from ._requests import describe
-from ._settings import Options, resolve, seconds, to_bytes, to_name
+from ._settings import Options, resolve, seconds, to_bytes, to_label, to_name
 from ._steps import Role
 from ._waiting import Steps, Wait, block
 
@@ -116,41 +116,60 @@ class BaseClient(KeyJobs, Generic[L]):
         self._settings = replace(self._settings, user=user, password=password, password_file=None)
         self._engine().reconfigure(self._scope().adapt(self._settings, self._exemption))
 
-    def lock(self, name: str, *, wait: float | None = None, value: str | bytes = b"") -> L:
+    def lock(
+        self,
+        name: str,
+        *,
+        wait: float | None = None,
+        value: str | bytes = b"",
+        label: str | None = None,
+    ) -> L:
         """Returns the exclusive lock `name`, to be used in a `with` statement.
 
         Requests are granted in the order of their arrival. `wait` is the limit in seconds, after
         which acquiring raises `Busy`: 0 only tries, and None waits indefinitely, through any
         outage. `value` is what observers see. Locks are not reentrant: a wait without a limit for
         an enclosing block of the same thread or task raises `RuntimeError`.
-        """
-        return self._lock_type(self, spec(wait, want(name, value=value)))
 
-    def read(self, name: str, *, wait: float | None = None) -> L:
+        `label` names this request, such as by its trace id or its order, in at most 256 bytes. It
+        appears in the errors of waiters, in logs, in the lock's history and in the web UI, so it
+        must not be a secret. The option `on_lock` can supply all labels in one place.
+        """
+        return self._lock_type(self, spec(wait, label, want(name, value=value)))
+
+    def read(self, name: str, *, wait: float | None = None, label: str | None = None) -> L:
         """Returns a read lock. Readers share it, and exclude `lock(name)`.
 
         A reader waits behind an earlier writer. So do not take it again while you hold it.
         """
-        return self._lock_type(self, spec(wait, want(name, SHARED)))
+        return self._lock_type(self, spec(wait, label, want(name, SHARED)))
 
-    def semaphore(self, name: str, limit: int, *, weight: int = 1, wait: float | None = None) -> L:
+    def semaphore(
+        self,
+        name: str,
+        limit: int,
+        *,
+        weight: int = 1,
+        wait: float | None = None,
+        label: str | None = None,
+    ) -> L:
         """Returns a claim to `weight` of the `limit` permits of the semaphore `name`.
 
         A semaphore is not created first. If clients pass different limits, each holder's applies.
         """
-        return self._lock_type(self, spec(wait, want(name, limit, weight)))
+        return self._lock_type(self, spec(wait, label, want(name, limit, weight)))
 
-    def all(self, *locks: str | L, wait: float | None = None) -> L:
+    def all(self, *locks: str | L, wait: float | None = None, label: str | None = None) -> L:
         """Returns up to 16 locks as one, with one token. Such requests cannot deadlock each other.
 
         A request occupies its free names while it waits for the others. So it can deadlock with a
         caller that nests locks of the same names, even in sorted order.
 
         Each is the name of an exclusive lock, or the result of `lock`, `read` or `semaphore`,
-        whose own `wait` is ignored: `hf.all("account/1", hf.read("rates"), wait=30)`.
+        whose own `wait` and `label` are ignored: `hf.all("account/1", hf.read("rates"), wait=30)`.
         """
         wants = [lock._spec.wants if isinstance(lock, BaseLock) else [want(lock)] for lock in locks]
-        return self._lock_type(self, spec(wait, *(one for some in wants for one in some)))
+        return self._lock_type(self, spec(wait, label, *(one for some in wants for one in some)))
 
     def _scope(self) -> _redirect.Scope:
         return _redirect.Scope(os.getpid(), _redirect.find(self._settings, self._exemption))
@@ -200,14 +219,14 @@ class BaseClient(KeyJobs, Generic[L]):
         """Begins to close. The result yields what to wait for, and raises if locks remain."""
         engine = self._engine()
         limit = _DEFAULT_DRAIN_SECONDS if drain is None else seconds("drain", drain)
-        for ticket in _tickets(engine):
-            if ticket.keeper is caller:
-                ticket.is_keeper_closing = True
+        kept = [ticket for ticket in _tickets(engine) if ticket.keeper is caller]
+        for ticket in kept:
+            ticket.is_keeper_closing = True
         engine.drain(limit, only_once=drain is None)
-        return _await_close(engine, limit)
+        return _await_close(engine, limit, kept)
 
 
-def _await_close(engine: Engine, drain: float) -> Steps:
+def _await_close(engine: Engine, drain: float, kept: list[Ticket]) -> Steps:
     yield Wait(engine.stopped.changes, engine.stopped.is_settled, drain)
     limit = engine.grace() + CLOSE_SECONDS
     yield Wait(engine.finished.changes, engine.finished.is_settled, limit)
@@ -216,11 +235,14 @@ def _await_close(engine: Engine, drain: float) -> Steps:
         for ticket in _tickets(engine):
             ticket.report_unrecorded("the close has waited in vain")
         yield Wait(engine.events.changes, engine.events.has_logged_all, FLUSH_SECONDS)
+    for ticket in kept:
+        if ticket.has_left():
+            ticket.report_end()
     _check_closed(engine)
 
 
-def candidacy(name: str, value: str | bytes) -> Spec:
-    return Spec((want(name, value=value),), role=Role.LEADER)
+def candidacy(name: str, value: str | bytes, label: str | None) -> Spec:
+    return Spec((want(name, value=value),), role=Role.LEADER, label=to_label(label))
 
 
 class _Names(string.Formatter):

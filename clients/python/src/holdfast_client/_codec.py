@@ -56,14 +56,14 @@ def decode(kind: type[M], data: Buffer) -> M:
     return kind(**_read(_fields(key), memoryview(data), 0, len(data)))
 
 
-def encode_oneof(kinds: tuple[type, ...], message: object) -> bytes:
-    """Returns a message that is only a oneof, whose `kinds` are numbered from 1."""
+def encode_oneof(kinds: tuple[type | None, ...], message: object) -> bytes:
+    """Returns a message that is only a oneof, whose `kinds` are numbered from 1. None is a gap."""
     return b"".join(_sized(kinds.index(type(message)) + 1, encode(message)))
 
 
-def decode_oneof(kinds: tuple[type[M], ...], data: Buffer) -> M | None:
+def decode_oneof(kinds: tuple[type[M] | None, ...], data: Buffer) -> M | None:
     """Returns the content of such a message, or None for another kind."""
-    key: tuple[type, ...] = kinds
+    key: tuple[type | None, ...] = kinds
     return next(iter(_read(_oneof_fields(key), memoryview(data), 0, len(data)).values()), None)
 
 
@@ -120,8 +120,8 @@ def _sized(number: int, data: bytes) -> tuple[bytes, bytes, bytes]:
 
 
 @cache
-def _oneof_fields(kinds: tuple[type, ...]) -> dict[int, _Field]:
-    return {number: _Field(it.__name__, it, False, True) for number, it in enumerate(kinds, 1)}
+def _oneof_fields(kinds: tuple[type | None, ...]) -> dict[int, _Field]:
+    return {at: _Field(it.__name__, it, False, True) for at, it in enumerate(kinds, 1) if it}
 
 
 @cache

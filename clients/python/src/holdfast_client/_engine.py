@@ -28,9 +28,9 @@ from ._calls import Calls
 from ._checks import Checks
 from ._errors import HoldfastError
 from ._events import Events
+from ._hook import Hook
 from ._keys import Keys
 from ._login import Login
-from ._lookups import Lookups
 from ._loop import Loop, Routine, Task
 from ._passwords import Passwords
 from ._requests import Phase
@@ -88,7 +88,7 @@ class Pending:
             # Each caller gets its own traceback.
             raise copy.copy(self.error)
 
-    def notice(self, message: pb.Queued | pb.Granted | pb.Asked) -> None:
+    def notice(self, message: pb.News) -> None:
         """Receives the news about a request for a lock."""
 
     def sweep(self) -> None:
@@ -159,7 +159,7 @@ class Engine:
         self.calls = Calls(route, Loop(), Login(settings, self.ttl), Checks(route, self.ttl))
         self.session = Session(self.calls, self.events, self._report)
         self.keys = Keys(self.calls, self.session, self.events)
-        self.lookups = Lookups(self.calls)
+        self.hook = None if settings.on_lock is None else Hook(settings.on_lock, self.events)
         self._running = native("_thread", "allocate_lock")()
         #: Whether the session's thread, or that of the calls, has ended. The other then ends too.
         self._is_ending = False

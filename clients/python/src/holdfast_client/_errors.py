@@ -10,14 +10,21 @@ class HoldfastError(Exception):
 class Busy(HoldfastError):
     """The lock was not free, or not granted within `wait`. The request has left the queue.
 
-    `owner` and `token` describe the first holder. They are None if there is none, or if the
-    client could not look it up before the end of the wait.
+    `owner`, `token` and `label` describe the first holder. They are None if there is none, or if
+    the cluster has not named it before the end of the wait. A holder without a label has "".
     """
 
-    def __init__(self, message: str, owner: str | None = None, token: int | None = None) -> None:
+    def __init__(
+        self,
+        message: str,
+        owner: str | None = None,
+        token: int | None = None,
+        label: str | None = None,
+    ) -> None:
         super().__init__(message)
         self.owner = owner
         self.token = token
+        self.label = label
 
 
 class Cause(Enum):

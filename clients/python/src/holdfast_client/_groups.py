@@ -35,7 +35,13 @@ class _Presence:
     view: Job[None]
 
     def __init__(
-        self, engine: Engine, group: str, member: str | None, kind: str, weight: int
+        self,
+        engine: Engine,
+        group: str,
+        member: str | None,
+        kind: str,
+        weight: int,
+        label: str = "",
     ) -> None:
         if member is None:
             member = f"{socket.gethostname()}:{os.getpid()}:{os.urandom(4).hex()}"
@@ -44,7 +50,9 @@ class _Presence:
         self.group, self.member = to_text(to_name("group", group)), to_text(value)
         self.changes = Changes()
         self.place = want(f"{self.group}/{kind}", SHARED, weight, value)
-        self.ticket = Ticket(engine, Spec((self.place,), role=Role.MEMBER), self.changes)
+        self.ticket = Ticket(
+            engine, Spec((self.place,), role=Role.MEMBER, label=label), self.changes
+        )
 
     def join(self) -> None:
         self.ticket.enter()
@@ -109,8 +117,10 @@ class Sharing(_Presence):
 
     view: _jobs.Shares
 
-    def __init__(self, engine: Engine, group: str, member: str | None, count: int) -> None:
-        super().__init__(engine, group, member, "workers", weight=count + 1)
+    def __init__(
+        self, engine: Engine, group: str, member: str | None, count: int, label: str
+    ) -> None:
+        super().__init__(engine, group, member, "workers", weight=count + 1, label=label)
         followed = pb.FollowedGroup(to_name("group", group), self.place.value, count)
         self.view = _jobs.Shares(engine, followed, self.changes)
         self._hung: set[Ticket] = set()
@@ -151,7 +161,7 @@ class Sharing(_Presence):
             del self.working[number]
         if ticket := self._waiting.get(number):
             if not is_own or isinstance(ticket.error, LockLost):
-                ticket.release()
+                ticket.abandon()
                 del self._waiting[number]
             elif ticket.token:
                 self.working[number] = ticket
@@ -160,7 +170,8 @@ class Sharing(_Presence):
                 ticket.raise_error()
                 return None
         if is_own:
-            spec = Spec((want(f"{self.group}/shard-{number}"),), role=Role.SHARD)
+            wants = (want(f"{self.group}/shard-{number}"),)
+            spec = Spec(wants, role=Role.SHARD, label=self.ticket.label)
             # With shared changes, the news of each shard would wake the work of all others.
             ticket = self._waiting[number] = Ticket(self.view.engine, spec)
             ticket.changes.listeners.add(partial(self._note_news, number))
@@ -192,6 +203,9 @@ class Sharing(_Presence):
         """Tells all work to stop, and leaves the group."""
         for ticket in self.working.values():
             ticket.end(Cause.MOVED)
-        for ticket in self._waiting.values():
+        failures = {it: None if it.token else it.error for it in self._waiting.values()}
+        for ticket in failures:
             ticket.release()
         self.leave()
+        for ticket, failure in failures.items():
+            ticket.report_end(failure)

@@ -18,11 +18,14 @@ from ._calls import Fences
 from ._engine import Engine, Job, Pending
 from ._errors import Cause, HoldfastError, InvalidArgument
 from ._events import log
+from ._hook import Trace
 from ._http2 import Metadata
 from ._keys import Keys, Values, transaction
 from ._loop import Routine
+from ._refusals import labelled
 from ._requests import describe, loss
-from ._settings import refuse_address, seconds, to_bytes, to_name, to_text, whole
+from ._settings import refuse_address, seconds, to_bytes, to_label, to_name, to_text, whole
+from ._sites import Site
 from ._steps import Role
 from ._waiting import Changes, Steps, Wait, block
 
@@ -34,11 +37,13 @@ _MOST_NAMES = 16
 #: A message that the member cannot read would end the stream that all holds share.
 _LARGEST_REQUEST_BYTES = 1 << 20
 #: Even a shorter wait lasts this long if the cluster has not said yet whether the lock is busy.
+#: Such a wait has no time for an Explain, so its Enter asks for the obstacle.
 LEAST_ANSWER_SECONDS = 1.0
 #: How long the release of a try waits for the cluster.
 _TRY_RELEASE_SECONDS = 3.0
 #: After these the places are kept until the work returns, so it can still save its state.
 _ORDERLY = (Cause.ASKED, Cause.MOVED, Cause.CLOSED)
+_NO_LOSS = (*_ORDERLY, Cause.RELEASED, Cause.FORKED)
 #: Only this client knows of these.
 _REPORTED = {Cause.UNCONFIRMED: pb.GiveUpCause.UNCONFIRMED, Cause.WATCHDOG: pb.GiveUpCause.WATCHDOG}
 
@@ -68,6 +73,7 @@ class Spec:
     wants: tuple[pb.Want, ...]
     wait: float = inf
     role: Role = Role.LOCK
+    label: str = ""
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.wants) <= _MOST_NAMES:
@@ -91,6 +97,11 @@ class Ticket(Pending):
     def __init__(self, engine: Engine, spec: Spec, changes: Changes | None = None) -> None:
         super().__init__(engine, changes)
         self.spec = spec
+        #: The hook may replace that of the caller.
+        self.label = spec.label
+        self.obstacle: pb.Obstacle | None = None
+        #: Where the application has requested it. Standbys, which log no warnings, have none.
+        self.site: Site | None = None
         #: Each is 0 until the cluster has queued the request, or has granted it.
         self.queued_token = self.token = 0
         self.places: dict[str, Place] = {}
@@ -119,21 +130,61 @@ class Ticket(Pending):
         self.lease = self.generation = 0
         self.ended_at = inf
         self._logs_all = log.isEnabledFor(logging.DEBUG)
-        self._is_withdrawn = self._was_lost_at_work = False
+        self._is_withdrawn = self._was_lost_at_work = self._has_logged_blocking = False
+        self._granted_at = inf
+        self._trace: Trace | None = None
 
     def enter(self) -> None:
-        event = steps.Acquire(self.handle, self.spec.wants, self.spec.wait == 0, self.spec.role)
+        """Calls the hook, and sends the request."""
+        wants, wait, role = self.spec.wants, self.spec.wait, self.spec.role
+        kind = self._kind()
+        if self.engine.hook and role is not Role.MEMBER:
+            self._trace = Trace(self.engine.hook, wants, kind, self.label)
+            self.label = self._trace.requested()
+        explain = self._trace is not None or 0 < wait < LEAST_ANSWER_SECONDS
+        event = steps.Acquire(self.handle, wants, wait == 0, role, self.label, kind, explain)
         self.engine.submit(self, event)
 
-    def notice(self, message: pb.Queued | pb.Granted | pb.Asked) -> None:
+    def _kind(self) -> pb.Kind:
+        if self.is_once:
+            return pb.Kind.ONCE
+        return pb.Kind.ELECTION if self.spec.role is Role.LEADER else pb.Kind.LOCK
+
+    def explain(self) -> None:
+        """Asks the cluster for `obstacle`, without waiting for it."""
+        self.engine.post(partial(self.engine.session.step, steps.Explain(self.handle)))
+
+    def report_grant(self) -> None:
+        """For the caller's thread or task. Raises if the hold has ended while the hook ran."""
+        if self._trace:
+            self._trace.granted(self.token, self.obstacle)
+            self.check()
+
+    def report_end(self, error: BaseException | None = None) -> None:
+        """For the caller's thread or task, after the release. `error` has ended the wait."""
+        if self._trace and not self.engine.is_inherited():
+            is_lost = isinstance(self.error, errors.LockLost) and self.error.cause not in _NO_LOSS
+            lost = self.error if is_lost and not self.has_succeeded else None
+            self._trace.ended(error or lost, lost, self.obstacle)
+
+    def abandon(self, error: BaseException | None = None) -> None:
+        """Releases a request whose work has not begun, and then calls the hook."""
+        self.release()
+        self.report_end(error)
+
+    def notice(self, message: pb.News) -> None:
         match message:
-            case pb.Queued(_, token):
+            case pb.Queued(_, token, obstacle):
+                # The caller may read the obstacle as soon as it sees the token.
+                self.obstacle = obstacle or self.obstacle
                 self.queued_token = token
                 if self.spec.wait >= LEAST_ANSWER_SECONDS:
                     return
             case pb.Asked(_, by, reason):
                 self.asked = Ask(by, reason)
-            case pb.Granted(_, token, _, places):
+            case pb.Granted(_, token, _, places, obstacle):
+                self.obstacle = obstacle or self.obstacle
+                self._granted_at = self.engine.session.machine.now
                 self.places = {
                     to_text(held.name): Place(held.slot, held.floor, held.weight, held.limit)
                     for held in places
@@ -142,8 +193,29 @@ class Ticket(Pending):
                 self.lease = self.engine.session.lease
                 self.generation, self.token = self.engine.calls.route.generation, token
                 if self._logs_all:
-                    self._emit(logging.DEBUG, "granted")
+                    self.emit(logging.DEBUG, "granted")
+            case pb.Busy() | pb.Explained():
+                self.obstacle = message
+                return
+            case pb.Blocking():
+                self._warn_of_blocking(message)
+                return
         self.changes.notify()
+
+    def _warn_of_blocking(self, message: pb.Blocking) -> None:
+        if not (self.token and self.site) or self._has_logged_blocking:
+            return
+        self._has_logged_blocking = True
+        name, held = to_text(message.name), _clock.now() - self._granted_at
+        waiters = f"{message.waiting} waiting and {message.gave_up} gave up"
+        if waiter := message.waiter:
+            waiters += f", such as {labelled(repr(waiter.owner), waiter.label)}"
+        text = (
+            f"{labelled(repr(name), self.label)} has kept others waiting for "
+            f"{message.waited_ms // 1000} s; {waiters}; "
+            f"it was taken {held:.0f} s ago in {self.site}"
+        )
+        self.emit(logging.WARNING, "blocking", text, name)
 
     def is_answered(self) -> bool:
         return bool(self.token) or self.error is not None
@@ -176,16 +248,15 @@ class Ticket(Pending):
     def resolve(self, error: HoldfastError | None) -> None:
         if self.error is None and self.token and isinstance(error, errors.LockLost):
             self.error, self.ended_at = error, _clock.now()
-            is_loss = error.cause not in (*_ORDERLY, Cause.RELEASED, Cause.FORKED)
-            if is_loss and not self.has_returned:
+            if error.cause not in _NO_LOSS and not self.has_returned:
                 self._was_lost_at_work = True
-                self._emit(logging.ERROR, "lost", str(error))
+                self.emit(logging.ERROR, "lost", str(error))
         super().resolve(error)
 
-    def _emit(self, level: int, event: str, text: str = "") -> None:
-        name = to_text(self.spec.wants[0].name)
-        text = text or f"{event} {describe(self.spec.wants)} with token {self.token}"
-        self.engine.events.emit(level, event, text, lock=name, token=self.token)
+    def emit(self, level: int, event: str, text: str = "", name: str = "") -> None:
+        name = name or to_text(self.spec.wants[0].name)
+        text = text or f"{event} {describe(self.spec.wants, self.label)} with token {self.token}"
+        self.engine.events.emit(level, event, text, lock=name, token=self.token, label=self.label)
 
     def report_unrecorded(self, cause: str) -> None:
         if key := self.offered_key:
@@ -212,7 +283,7 @@ class Ticket(Pending):
 
     def end(self, cause: Cause) -> None:
         """Tells the work to stop. The places stay until `release`."""
-        self.resolve(loss(self.spec.wants, cause))
+        self.resolve(loss(self.spec.wants, self.label, cause))
 
     def release(self) -> bool:
         """Leaves the queues. Returns whether the hold had ended before this first release."""
@@ -246,7 +317,7 @@ class Ticket(Pending):
             self._is_withdrawn = True
             self.changes.notify()
             if self._logs_all and self.token:
-                self._emit(logging.DEBUG, "released")
+                self.emit(logging.DEBUG, "released")
 
     def cede_release(self) -> bool:
         """Ends the hold, unless work still runs under it. Returns whether a member may free it."""
@@ -299,7 +370,7 @@ class Ticket(Pending):
             return False
         names = describe(self.spec.wants)
         text = f"an outage has ended the work under {names}, which queues again: {error!r}"
-        self._emit(logging.WARNING, "requeued", text)
+        self.emit(logging.WARNING, "requeued", text)
         return True
 
     def _is_report_of_end(self, error: BaseException) -> bool:
@@ -347,6 +418,11 @@ class Guard(KeyJobs):
     def name(self) -> str:
         """The name of the lock; of several, the first that was given."""
         return to_text(self._ticket.spec.wants[0].name)
+
+    @property
+    def label(self) -> str:
+        """The label of the request, from the caller or from `on_lock`. It may be empty."""
+        return self._ticket.label
 
     @property
     def token(self) -> int:
@@ -425,7 +501,9 @@ class Guard(KeyJobs):
             self._ticket.raise_error()
 
     def _release(self) -> bool:
-        return self._ticket.release()
+        was_lost = self._ticket.release()
+        self._ticket.report_end()
+        return was_lost
 
     def _fences(self, places: Mapping[str, Place]) -> Metadata:
         ticket, engine = self._ticket, self._ticket.engine
@@ -445,7 +523,7 @@ class Guard(KeyJobs):
             if cause in _REPORTED and _clock.now() < ticket.ended_at + engine.grace():
                 cause = None
         if cause and cause not in _ORDERLY:
-            raise errors.StaleToken(str(loss(ticket.spec.wants, cause)), cause)
+            raise errors.StaleToken(str(loss(ticket.spec.wants, ticket.label, cause)), cause)
         return tuple(
             (
                 "holdfast-fence-bin" if place.limit == 1 else "holdfast-fence-shared-bin",
@@ -552,6 +630,6 @@ def is_inside_job(engine: Engine, enclosing: Iterable[Ticket]) -> bool:
     return any(it.engine is engine and it.is_running_job() for it in enclosing)
 
 
-def spec(wait: float | None, *wants: pb.Want) -> Spec:
+def spec(wait: float | None, label: str | None, *wants: pb.Want) -> Spec:
     """Checks the arguments for a request of the application."""
-    return Spec(wants, seconds("wait", wait))
+    return Spec(wants, seconds("wait", wait), label=to_label(label))

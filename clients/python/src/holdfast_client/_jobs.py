@@ -5,10 +5,11 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from . import _codec, _lookups
+from . import _codec
 from . import _errors as errors
 from . import _messages as pb
 from ._engine import Engine, Job
+from ._hook import Kind, to_kind
 from ._search import MOST_PROXIED_ATTEMPTS
 from ._settings import to_text
 from ._waiting import Changes
@@ -28,13 +29,18 @@ class Leader:
 
 @dataclass(frozen=True)
 class Contender:
-    """A holder or a waiter. `value` is empty if it has more than 1,024 bytes."""
+    """A holder or a waiter. `value` is empty if it has more than 1,024 bytes.
+
+    `label` and `kind` are those of its request, as in `LockEvent`.
+    """
 
     owner: str
     token: int
     value: bytes
     weight: int
     limit: int
+    label: str = ""
+    kind: Kind = "lock"
 
 
 @dataclass(frozen=True)
@@ -49,22 +55,33 @@ class Queue:
 
 async def queue(engine: Engine, name: bytes) -> Queue:
     def contenders(places: Iterable[pb.Place]) -> tuple[Contender, ...]:
-        return tuple(Contender(it.owner, it.token, it.value, it.weight, it.limit) for it in places)
+        return tuple(
+            Contender(it.owner, it.token, it.value, it.weight, it.limit, it.label, to_kind(it.kind))
+            for it in places
+        )
 
-    lock = await _lookups.read_lock(engine.calls, name)
-    holders = _lookups.holders(lock)
-    return Queue(contenders(holders), contenders(lock.waiters), lock.holding, lock.waiting)
+    lock = await _read_lock(engine, name)
+    return Queue(contenders(_holders(lock)), contenders(lock.waiters), lock.holding, lock.waiting)
 
 
 async def members(engine: Engine, group: bytes) -> tuple[str, ...]:
     async def holders(name: bytes) -> tuple[pb.Place, ...]:
-        return _lookups.holders(await _lookups.read_lock(engine.calls, group + name))
+        return _holders(await _read_lock(engine, group + name))
 
     found = await holders(b"/members")
     # The user of a group without shards needs no right to this name.
     with suppress(errors.PermissionDenied):
         found += await holders(b"/workers")
     return _member_ids(found)
+
+
+async def _read_lock(engine: Engine, name: bytes) -> pb.Lock:
+    answer = await engine.calls.unary("/holdfast.v1.Locks/Get", pb.GetRequest(name), pb.GetResponse)
+    return answer.lock or pb.Lock()
+
+
+def _holders(lock: pb.Lock) -> tuple[pb.Place, ...]:
+    return lock.holders or tuple(filter(None, [lock.holder]))
 
 
 def _member_ids(holders: Iterable[pb.Place]) -> tuple[str, ...]:

@@ -38,6 +38,7 @@ from ._steps import (
     Disconnect,
     Event,
     Evicted,
+    Explain,
     Failed,
     Found,
     Heartbeat,
@@ -87,6 +88,11 @@ class Machine(Requests):
     def stream(self) -> Attempt | None:
         return self._stream.attempt
 
+    @property
+    def now(self) -> float:
+        """The time of the latest step."""
+        return self._now
+
     def step(self, now: float, event: Event, starved: float = 0) -> list[Action]:
         """Applies an event at the time `now`, and returns what to do, in order.
 
@@ -122,6 +128,8 @@ class Machine(Requests):
                 self._end_check(attempt, winner)
             case Failed(attempt) if self._is_running(attempt):
                 self._fail(attempt, event.error, event.stays)
+            case Explain(handle):
+                self._explain(handle)
             case Reconfigure(settings):
                 self._settings = settings
                 self.phase = Phase.SEARCHING if self.phase is Phase.IDLE else self.phase
@@ -229,6 +237,8 @@ class Machine(Requests):
         if self.phase is Phase.ATTACHED:
             self._deliver_grants()
             self._send_commands()
+            if self._unexplained:
+                self._send_explains()
         if self._now >= self._silent_at():
             self._note_overdue()
         if self._closing:
@@ -481,6 +491,9 @@ class Machine(Requests):
                 self._fail(attempt, errors.SessionEnded("the session is closed"))
             case pb.Refused() if doubt := refusals.doubt(message):
                 self._fail(attempt, doubt)
+            case pb.Explained() | pb.Blocking():
+                if request := self._by_id.get(message.id):
+                    self._actions.append(Notify(request.handle, message))
             case _:
                 self._stream.unanswered.pop(message.id, None)
                 if self.phase is Phase.ATTACHING:

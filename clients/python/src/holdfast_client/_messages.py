@@ -1,7 +1,7 @@
 """The messages that this client exchanges, with the fields that it uses."""
 
 from enum import IntEnum
-from typing import Annotated, get_args
+from typing import Annotated, cast, get_args
 
 from . import _codec
 from ._struct import Struct
@@ -45,6 +45,12 @@ class LossCause(IntEnum):
     FORCED = 3
 
 
+class Kind(IntEnum):
+    LOCK = 1
+    ELECTION = 2
+    ONCE = 3
+
+
 # The Session stream, from proto/holdfast/v1/locks.proto.
 
 
@@ -73,6 +79,9 @@ class Enter(Struct):
     id: Annotated[int, 1] = 0
     wants: Annotated[tuple[Want, ...], 2] = ()
     only_if_free: Annotated[bool, 3] = False
+    label: Annotated[str, 5] = ""
+    kind: Annotated[int, 6] = 0
+    explain: Annotated[bool, 7] = False
 
 
 class Leave(Struct):
@@ -90,6 +99,10 @@ class Close(Struct):
     pass
 
 
+class Explain(Struct):
+    id: Annotated[int, 1] = 0
+
+
 class Attached(Struct):
     lease: Annotated[int, 1] = 0
     epoch: Annotated[int, 2] = 0
@@ -103,6 +116,7 @@ class Renewed(Struct):
 class Queued(Struct):
     id: Annotated[int, 1] = 0
     token: Annotated[int, 2] = 0
+    obstacle: "Annotated[Busy | None, 3]" = None
 
 
 class Held(Struct):
@@ -119,6 +133,7 @@ class Granted(Struct):
     token: Annotated[int, 2] = 0
     revision: Annotated[int, 3] = 0
     places: Annotated[tuple[Held, ...], 4] = ()
+    obstacle: "Annotated[Busy | None, 5]" = None
 
 
 class Place(Struct):
@@ -128,6 +143,8 @@ class Place(Struct):
     weight: Annotated[int, 16] = 0
     limit: Annotated[int, 17] = 0
     key: Annotated[bytes, 2] = b""
+    label: Annotated[str, 22] = ""
+    kind: Annotated[int, 23] = 0
 
 
 class Busy(Struct):
@@ -135,6 +152,23 @@ class Busy(Struct):
     name: Annotated[bytes, 2] = b""
     holder: Annotated[Place | None, 3] = None
     position: Annotated[int, 4] = 0
+
+
+class Explained(Struct):
+    """A Busy that does not end its request."""
+
+    id: Annotated[int, 1] = 0
+    name: Annotated[bytes, 2] = b""
+    holder: Annotated[Place | None, 3] = None
+
+
+class Blocking(Struct):
+    id: Annotated[int, 1] = 0
+    name: Annotated[bytes, 2] = b""
+    waited_ms: Annotated[int, 3] = 0
+    waiting: Annotated[int, 4] = 0
+    gave_up: Annotated[int, 5] = 0
+    waiter: Annotated[Place | None, 6] = None
 
 
 class Refused(Struct):
@@ -409,13 +443,23 @@ class KeyWatchResponse(Struct):
     events: Annotated[tuple[Event, ...], 11] = ()
 
 
+Obstacle = Busy | Explained
+#: What the caller of a request receives besides its end.
+News = Queued | Granted | Asked | Obstacle | Blocking
+
 # The members of the two oneofs, in the order of their field numbers.
-Request = Open | Attach | Ping | Enter | Leave | Relax | Close
+Request = Open | Attach | Ping | Enter | Leave | Relax | Close | Explain
 Answer = Queued | Granted | Busy | Refused | Relaxed | Asked | Lost | Left
-Response = Attached | Renewed | Answer | Closed | Move
+Response = Attached | Renewed | Answer | Closed | Move | Explained | Blocking
 
 _REQUESTS = get_args(Request)
-_RESPONSES: tuple[type[Response], ...] = get_args(Response)
+#: This client ignores the fields 13 and 14.
+RESPONSES: tuple[type[Response] | None, ...] = (
+    *get_args(Response)[:12],
+    None,
+    None,
+    *get_args(Response)[12:],
+)
 
 
 def encode_request(request: Request) -> bytes:
@@ -425,4 +469,4 @@ def encode_request(request: Request) -> bytes:
 
 def decode_response(data: _codec.Buffer) -> Response | None:
     """Returns the content of a SessionResponse, or None for a kind that this client ignores."""
-    return _codec.decode_oneof(_RESPONSES, data)
+    return cast("Response | None", _codec.decode_oneof(RESPONSES, data))

@@ -41,7 +41,7 @@ _LONGEST_SECONDS = 2**32 - 1
 _LEAST_READ_SECONDS = 1.0
 #: What remains of a wait that has run out. 0 would be a try, which has a longer time limit.
 _LAST_MOMENT_SECONDS = 0.001
-#: With this value, waiters count as standbys and raise no alert.
+#: Below cluster version 7, only this value makes waiters count as standbys, which raise no alert.
 _LOCK_VALUE = b"holdfast:once"
 
 
@@ -95,6 +95,7 @@ class Call(Generic[A]):
         wait: float | None,
         retention: float | None,
         retry_pause: float | None,
+        label: str | None,
     ) -> None:
         self._engine = engine
         self._guard = guard
@@ -110,7 +111,7 @@ class Call(Generic[A]):
             attempts=whole("attempts", limit, _MOST_ATTEMPTS),
             retention_seconds=math.ceil(_optional_seconds("retention", retention)),
         )
-        self._request = spec(wait, want(name, value=_LOCK_VALUE))
+        self._request = spec(wait, label, want(name, value=_LOCK_VALUE))
         self._pause = _optional_seconds("retry_pause", retry_pause)
         usual_wait = default_wait(attempts, engine.ttl(), self._pause)
         self._wait = usual_wait if wait is None else wait
@@ -142,6 +143,8 @@ class Call(Generic[A]):
         self._will_pause, self._failure = False, None
         if self._finishing is None or self._is_recorded or self._finishing.is_settled():
             self._leave()
+        elif self._ticket:
+            self._ticket.report_end()
 
     def begin(self, user: object) -> Steps:
         """Yields the waits of a thread or task, until it `must_work` or the call is `done`."""
@@ -313,7 +316,11 @@ class Call(Generic[A]):
         ticket.is_once = ticket.is_starting = True
         self.attempt = self._guard(ticket)
         self._ticket = ticket
-        yield from await_grant(ticket, is_standby=True)
+        try:
+            yield from await_grant(ticket)
+        except BaseException as error:
+            ticket.abandon(error)
+            raise
 
     def _start(self) -> Steps:
         ticket = self.attempt._ticket
@@ -365,6 +372,7 @@ class Call(Generic[A]):
             if self._ticket.token and self._ticket.has_left():
                 # In a child process, the guard of a thread also waits for the cluster.
                 self.attempt._release()
+            self._ticket.report_end()
 
 
 def default_wait(attempts: int | None, ttl_seconds: int, pause: float = 0) -> float:

@@ -6,12 +6,18 @@ from ._errors import HoldfastError
 from ._settings import to_text
 
 
-def busy(message: pb.Busy) -> errors.Busy:
+def labelled(subject: str, label: str) -> str:
+    """Appends a label, if there is one, to the quoted name of a lock or an owner."""
+    return f"{subject} (label {label!r})" if label else subject
+
+
+def busy(message: pb.Obstacle) -> errors.Busy:
     name, holder = to_text(message.name), message.holder
     if holder is None:
         return errors.Busy(f"{name!r} is not free")
-    text = f"{name!r} is held by {holder.owner!r} with token {holder.token}"
-    return errors.Busy(text, holder.owner, holder.token)
+    owner = labelled(repr(holder.owner), holder.label)
+    text = f"{name!r} is held by {owner} with token {holder.token}"
+    return errors.Busy(text, holder.owner, holder.token, holder.label)
 
 
 def refusal(message: pb.Refused) -> HoldfastError:

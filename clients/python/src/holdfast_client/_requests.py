@@ -60,6 +60,9 @@ class _Request:
     def handle(self) -> int:
         return self.asked_for.handle
 
+    def loss(self, cause: Cause, lost: pb.Lost | None) -> errors.LockLost:
+        return loss(self.asked_for.wants, self.asked_for.label, cause, lost)
+
 
 @dataclass
 class StreamState:
@@ -107,6 +110,8 @@ class Requests:
         #: The handles whose callers have had no answer, and those that wait in a queue.
         self._asking: set[int] = set()
         self._queued: set[int] = set()
+        #: The waiters whose Explain is yet to be sent.
+        self._unexplained: set[int] = set()
         #: By id, the released handles that may still have places; and by handle, their receipts.
         self._leaving: dict[int, int] = {}
         self._receipts: dict[int, list[int]] = {}
@@ -135,8 +140,9 @@ class Requests:
             self._last_id += 1
             request.id = self._last_id
             self._by_id[request.id] = request
+            it = request.asked_for
             self._queue(
-                pb.Enter(request.id, request.asked_for.wants, request.asked_for.only_if_free)
+                pb.Enter(request.id, it.wants, it.only_if_free, it.label, it.kind, it.explain)
             )
 
     def _leave(self, request: _Request) -> bool:
@@ -157,6 +163,7 @@ class Requests:
     def _release(self, handle: int) -> None:
         self._users.discard(handle)
         self._asking.discard(handle)
+        self._unexplained.discard(handle)
         self._watchdog.forget(handle)
         if request := self._requests.pop(handle, None):
             self._end_hold(request, errors.LockLost("the hold was released", Cause.RELEASED))
@@ -202,6 +209,16 @@ class Requests:
             stream.unanswered[sent] = stream.unanswered.get(sent, 0) + sum(map(_size, commands))
             self._actions += map(Send, commands)
 
+    def _explain(self, handle: int) -> None:
+        if (request := self._requests.get(handle)) and not request.token:
+            self._unexplained.add(handle)
+
+    def _send_explains(self) -> None:
+        """A member may leave these unanswered, so its silence is no sign of a stall."""
+        for handle in sorted(self._unexplained & self._queued):
+            self._unexplained.remove(handle)
+            self._actions.append(Send(pb.Explain(self._requests[handle].id)))
+
     def _ask(self, handle: int) -> None:
         if handle not in self._asking:
             self._asking.add(handle)
@@ -223,11 +240,11 @@ class Requests:
             case pb.Granted() if role is not Role.MEMBER:
                 self._stream.grants[request.id] = message
             case pb.Lost(cause=pb.LossCause.FORCED) if role is Role.LOCK:
-                names = describe(request.asked_for.wants)
+                names = describe(request.asked_for.wants, request.asked_for.label)
                 text = f"the wait for {names} was ended by force: {message.reason!r}"
                 self._fail_waiter(request, errors.Dismissed(text))
             case pb.Lost(cause=cause) if role is Role.LOCK and cause != pb.LossCause.LEASE_ENDED:
-                self._fail_waiter(request, loss(request.asked_for.wants, Cause.REMOVED, message))
+                self._fail_waiter(request, request.loss(Cause.REMOVED, message))
             case pb.Lost() | pb.Asked() if role is Role.LEADER or isinstance(message, pb.Lost):
                 self._leave(request)
                 self._enter(request)
@@ -235,6 +252,8 @@ class Requests:
                 self._actions.append(Notify(request.handle, message))
             case pb.Busy() | pb.Refused():
                 del self._by_id[request.id]
+                if isinstance(message, pb.Busy):
+                    self._actions.append(Notify(request.handle, message))
                 error = (
                     refusals.busy(message)
                     if isinstance(message, pb.Busy)
@@ -291,7 +310,7 @@ class Requests:
 
     def _lose(self, request: _Request, cause: Cause, message: pb.Lost | None = None) -> None:
         if request.handle in self._holding:
-            error = loss(request.asked_for.wants, cause, message)
+            error = request.loss(cause, message)
             self._end_hold(request, error)
             self._watchdog.note_lost(self._now, request.handle)
             self._actions.append(Resolve(request.handle, error))
@@ -306,20 +325,23 @@ class Requests:
         request.relaxing.clear()
 
 
-def describe(wants: tuple[pb.Want, ...]) -> str:
-    """Returns the names of a request, for people."""
-    return ", ".join(repr(to_text(want.name)) for want in wants)
+def describe(wants: tuple[pb.Want, ...], label: str = "") -> str:
+    """Returns the names of a request and its label, for people."""
+    return refusals.labelled(", ".join(repr(to_text(want.name)) for want in wants), label)
 
 
-def loss(wants: tuple[pb.Want, ...], cause: Cause, lost: pb.Lost | None = None) -> errors.LockLost:
+def loss(
+    wants: tuple[pb.Want, ...], label: str, cause: Cause, lost: pb.Lost | None = None
+) -> errors.LockLost:
     """Returns the error for the end of a hold."""
     detail = f" ({lost.reason!r})" if lost and lost.reason else ""
     why = (
         "its work reported no progress to the watchdog" if cause is Cause.WATCHDOG else cause.value
     )
-    return errors.LockLost(f"lost {describe(wants)}: {why}{detail}", cause)
+    return errors.LockLost(f"lost {describe(wants, label)}: {why}{detail}", cause)
 
 
 def _size(command: pb.Request) -> int:
-    wants = command.wants if isinstance(command, pb.Enter) else ()
-    return sum(len(want.name) + len(want.value) for want in wants)
+    if not isinstance(command, pb.Enter):
+        return 0
+    return len(command.label) + sum(len(want.name) + len(want.value) for want in command.wants)

@@ -1,23 +1,28 @@
 """The settings of a client, from arguments and from etcdctl's variables, and checks of input."""
 
+import inspect
 import math
 import os
 import re
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import NamedTuple, TypedDict
+from typing import TYPE_CHECKING, NamedTuple, TypedDict
 from urllib.parse import urlsplit
 
 from . import _secrets
 from ._errors import InvalidArgument
 from ._password_file import PasswordFile, load
 
+if TYPE_CHECKING:
+    from ._hook import LockEvent
+
 #: What a client asks for if the application has named no TTL. The cluster may grant more.
 _DEFAULT_TTL_SECONDS = 10
 _LEAST_PATIENCE_SECONDS = 2.0
 _LONGEST_OWNER_BYTES = 256
+_LONGEST_LABEL_BYTES = 256
 _LONGEST_TTL_SECONDS = 9_000_000_000
 
 
@@ -47,6 +52,8 @@ class Options(TypedDict, total=False):
         listed_order: Tries the endpoints and their addresses in their order. Otherwise the order is
             random, so that clients spread over the members. Default: whether
             `HOLDFAST_ENDPOINT_ORDER` is `listed` and not `random`.
+        on_lock: A plain function that receives a `LockEvent` at each request for a lock, at the end
+            of its wait, and at its release. It can record traces and metrics, and set the label.
     """
 
     ttl: int | None
@@ -61,6 +68,7 @@ class Options(TypedDict, total=False):
     cert: str | os.PathLike[str] | None
     key: str | os.PathLike[str] | None
     listed_order: bool | None
+    on_lock: "Callable[[LockEvent], object] | None"
 
 
 class Endpoint(NamedTuple):
@@ -106,6 +114,7 @@ class Settings:
     password_file: PasswordFile | None = None
     #: Whether the application has left the TTL to the cluster.
     is_default_ttl: bool = False
+    on_lock: "Callable[[LockEvent], object] | None" = None
 
     def grace_for(self, granted_ttl: int) -> float:
         return granted_ttl / 5 if self.grace is None else min(self.grace, granted_ttl / 2)
@@ -185,6 +194,9 @@ def resolve(
     owner = options.get("owner")
     if owner is not None and len(to_bytes("owner", owner)) > _LONGEST_OWNER_BYTES:
         raise InvalidArgument(f"owner must have at most {_LONGEST_OWNER_BYTES} bytes")
+    on_lock = options.get("on_lock")
+    if on_lock is not None and (not callable(on_lock) or inspect.iscoroutinefunction(on_lock)):
+        raise InvalidArgument("on_lock must be a function that takes a LockEvent, and not async")
 
     user, password, password_file = _login(options, environ)
     cacert = path("cacert", options.get("cacert"))
@@ -212,6 +224,7 @@ def resolve(
         prefers_tls=tls or not verifies,
         verifies=verifies,
         listed_order=_is_listed(options.get("listed_order"), environ),
+        on_lock=on_lock,
     ).with_endpoints(endpoints)
 
 
@@ -287,6 +300,22 @@ def to_name(what: str, value: str | bytes) -> bytes:
     if not (name := to_bytes(what, value)):
         raise InvalidArgument(f"{what} must not be empty")
     return name
+
+
+def to_label(label: str | None) -> str:
+    """Checks the label of a request. None means no label."""
+    if label is None:
+        return ""
+    if not isinstance(label, str):
+        raise InvalidArgument(f"label must be str, not {type(label).__name__}")
+    try:
+        size = len(label.encode())
+    except UnicodeEncodeError as error:
+        raise InvalidArgument(f"label is not valid text: {error.reason}") from None
+    if size > _LONGEST_LABEL_BYTES:
+        raise InvalidArgument(f"label must have at most {_LONGEST_LABEL_BYTES} bytes, not {size}")
+    # The session's thread formats it, and must not run the methods of a subclass.
+    return str.__str__(label)
 
 
 def refuse_address(what: str, name: bytes) -> bytes:

@@ -25,6 +25,16 @@ class Acquire(Struct):
     wants: tuple[pb.Want, ...]
     only_if_free: bool = False
     role: Role = Role.LOCK
+    label: str = ""
+    kind: pb.Kind = pb.Kind.LOCK
+    #: Whether Queued and Granted name the obstacle.
+    explain: bool = False
+
+
+class Explain(Struct):
+    """Asks for the present obstacle of a waiter, as soon as that is queued."""
+
+    handle: int
 
 
 class Use(Struct):
@@ -102,6 +112,7 @@ class NewPassword(Struct):
 #: None only lets time pass.
 Event = (
     Acquire
+    | Explain
     | Use
     | Release
     | Receipt
@@ -159,7 +170,7 @@ class Confirm(Struct):
 
 class Notify(Struct):
     handle: int
-    message: pb.Queued | pb.Granted | pb.Asked
+    message: pb.News
 
 
 class Resolve(Struct):

@@ -23,7 +23,7 @@ from ._groups import MOST_SHARDS, RESTART_SECONDS, BaseGroup, Membership, Sharin
 from ._holds import SHARED, Ask, Guard, KeyJobs, Spec, Ticket
 from ._jobs import Leader, Queue
 from ._keys import Values
-from ._settings import Options, seconds, to_bytes, to_name, whole
+from ._settings import Options, seconds, to_bytes, to_label, to_name, whole
 from ._view import LOAD_SECONDS, BaseView, Snapshot
 from ._waiting import Steps, block
 from ._waits import await_grant
@@ -221,8 +221,8 @@ class _Cancellable:
             ticket.keeper = ticket.thread
             _blocks.note_acquired(ticket)
             return kind(ticket, client)
-        except BaseException:
-            ticket.release()
+        except BaseException as error:
+            ticket.abandon(error)
             raise
 
 
@@ -380,9 +380,12 @@ class Group(BaseGroup):
 class Shards(_Cancellable):
     """This process's share of some work; see `Client.shards`."""
 
-    def __init__(self, client: "Client", group: str, count: int, member: str | None) -> None:
+    def __init__(
+        self, client: "Client", group: str, count: int, member: str | None, label: str
+    ) -> None:
         super().__init__()
         self._client, self._group, self._count, self._member = client, group, count, member
+        self._label = label
 
     def run(self, work: Callable[[Shard], object]) -> None:
         """Runs `work` on a thread for each shard of this member, until `cancel()`.
@@ -391,7 +394,9 @@ class Shards(_Cancellable):
         Work that returns earlier, or fails with or from `Unavailable`, runs again after a second.
         Any other exception stops all shards, and is raised here once all work has returned.
         """
-        sharing = Sharing(self._client._engine(), self._group, self._member, self._count)
+        sharing = Sharing(
+            self._client._engine(), self._group, self._member, self._count, self._label
+        )
         workers: dict[int, threading.Thread] = {}
         failures: list[BaseException] = []
 
@@ -401,6 +406,7 @@ class Shards(_Cancellable):
             try:
                 with shard:
                     shard.check()
+                    ticket.report_grant()
                     work(shard)
                     shard.sleep(RESTART_SECONDS)
             except BaseException as error:
@@ -420,7 +426,7 @@ class Shards(_Cancellable):
                     except RuntimeError as error:
                         text = f"cannot start the work of {name!r} yet: {error}"
                         ticket.engine.events.emit(logging.WARNING, "no_thread", text, lock=name)
-                        ticket.release()
+                        ticket.abandon(error)
                         block(sharing.changes, sharing.has_ended, RESTART_SECONDS)
         except Cancelled:
             pass
@@ -430,7 +436,7 @@ class Shards(_Cancellable):
                 if worker.is_alive():
                     worker.join()
             for ticket in sharing.working.values():
-                ticket.release()
+                ticket.abandon()
         if failures:
             raise failures[0]
 
@@ -494,21 +500,24 @@ class Client(BaseClient[Lock], _Keys):
         return Held(_blocks.innermost(self._engine()), self)
 
     def locked(
-        self, name: str, *, wait: float | None = None
+        self, name: str, *, wait: float | None = None, label: str | None = None
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """Returns a decorator that runs each call of a function under an exclusive lock.
 
-        `name` may refer to its arguments, as in "invoice/{number}". `current()` returns the guard.
+        `name` and `label` may refer to its arguments, as in "invoice/{number}". `current()` returns
+        the guard.
         """
 
         def decorate(function: Callable[P, T]) -> Callable[P, T]:
             if inspect.iscoroutinefunction(function):
                 raise TypeError("an async function needs the client in holdfast_client.aio")
             name_for = namer(name, function)
+            label_for = namer(label, function) if label else None
 
             @wraps(function)
             def run(*args: P.args, **kwargs: P.kwargs) -> T:
-                with self.lock(name_for(*args, **kwargs), wait=wait):
+                text = label_for(*args, **kwargs) if label_for else None
+                with self.lock(name_for(*args, **kwargs), wait=wait, label=text):
                     return function(*args, **kwargs)
 
             return run
@@ -539,6 +548,7 @@ class Client(BaseClient[Lock], _Keys):
         wait: float | None = None,
         retention: float | None = None,
         retry_pause: float | None = None,
+        label: str | None = None,
     ) -> _once.Done[T]:
         """Waits for the lock `name`, and runs `work` unless `id` has succeeded in any process.
 
@@ -564,10 +574,11 @@ class Client(BaseClient[Lock], _Keys):
             retry_pause: The seconds for which the call keeps the lock after an `Exception` of the
                 work, before it queues again. When the attempts or the wait are used up, it raises
                 the latest one. By default a call makes one attempt.
+            label: As in `lock`.
         """
         _once.check_work(work, may_be_async=False)
         guard = partial(Attempt, client=self)
-        options = attempts, wait, retention, retry_pause
+        options = attempts, wait, retention, retry_pause, label
         with _once.Call(self._engine(), guard, name, id, *options) as call:
             try:
                 return _make_attempts(call, work)
@@ -575,7 +586,7 @@ class Client(BaseClient[Lock], _Keys):
                 block(*call.take_back())
                 raise
 
-    def lead(self, name: str, *, value: str | bytes = b"") -> Campaign:
+    def lead(self, name: str, *, value: str | bytes = b"", label: str | None = None) -> Campaign:
         """Campaigns in an election, and yields each term that this process wins.
 
             for term in hf.lead("scheduler", value=address):
@@ -585,9 +596,9 @@ class Client(BaseClient[Lock], _Keys):
 
         A term ends when it is lost, another client asks for it, or its block fails with or from
         `Unavailable`. Each round of the loop resigns and campaigns again; `break` only resigns.
-        `value` is what observers see.
+        `value` is what observers see, and `label` is as in `lock`.
         """
-        return Campaign(self, candidacy(name, value))
+        return Campaign(self, candidacy(name, value, label))
 
     def observe(self, name: str) -> Observer:
         """Yields the `Leader` of an election, or None, now and after each change."""
@@ -609,16 +620,19 @@ class Client(BaseClient[Lock], _Keys):
         finally:
             membership.leave()
 
-    def shards(self, group: str, *, count: int, member: str | None = None) -> Shards:
+    def shards(
+        self, group: str, *, count: int, member: str | None = None, label: str | None = None
+    ) -> Shards:
         """Divides the shards 0 to `count` - 1 among the living members of a group.
 
             hf.shards("indexers", count=16).run(index)
 
         A shard has one owner at a time. The shares differ by at most one, and few shards move when
         a member comes or goes. All must pass the same `count`, and each its own id, by default a
-        unique one. Raises `Unsupported` if the cluster is older than 0.10.0.
+        unique one. Raises `Unsupported` if the cluster is older than 0.10.0. `label` is as in
+        `lock`.
         """
-        return Shards(self, group, whole("count", count, MOST_SHARDS), member)
+        return Shards(self, group, whole("count", count, MOST_SHARDS), member, to_label(label))
 
     def close(self, *, drain: float | None = None) -> None:
         """Lets running work of `once` finish for up to 7 s, stops all work, and ends the session.

@@ -39,7 +39,7 @@ from ._groups import MOST_SHARDS, RESTART_SECONDS, BaseGroup, Membership, Sharin
 from ._holds import SHARED, Ask, Guard, KeyJobs, Spec, Ticket
 from ._jobs import Leader, Queue
 from ._keys import Values
-from ._settings import Options, seconds, to_bytes, to_name, whole
+from ._settings import Options, seconds, to_bytes, to_label, to_name, whole
 from ._view import LOAD_SECONDS, BaseView, Snapshot
 from ._waiting import Changes, Steps, Wait
 from ._waits import await_grant
@@ -408,19 +408,22 @@ class Client(BaseClient[Lock], _Keys):
         return Held(_blocks.innermost(self._engine()), self)
 
     def locked(
-        self, name: str, *, wait: float | None = None
+        self, name: str, *, wait: float | None = None, label: str | None = None
     ) -> Callable[[Callable[P, Awaitable[T]]], Callable[P, Coroutine[Any, Any, T]]]:
         """Returns a decorator that runs each call of an async function under an exclusive lock.
 
-        `name` may refer to its arguments, as in "invoice/{number}". `current()` returns the guard.
+        `name` and `label` may refer to its arguments, as in "invoice/{number}". `current()` returns
+        the guard.
         """
 
         def decorate(function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
             name_for = namer(name, function)
+            label_for = namer(label, function) if label else None
 
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> T:
-                async with self.lock(name_for(*args, **kwargs), wait=wait):
+                text = label_for(*args, **kwargs) if label_for else None
+                async with self.lock(name_for(*args, **kwargs), wait=wait, label=text):
                     return await function(*args, **kwargs)
 
             return run
@@ -459,6 +462,7 @@ class Client(BaseClient[Lock], _Keys):
         wait: float | None = None,
         retention: float | None = None,
         retry_pause: float | None = None,
+        label: str | None = None,
     ) -> _once.Done[T]:
         """Like `holdfast_client.Client.once`, for an async function.
 
@@ -471,7 +475,7 @@ class Client(BaseClient[Lock], _Keys):
         """
         _once.check_work(work, may_be_async=True)
         guard = partial(Attempt, client=self)
-        options = attempts, wait, retention, retry_pause
+        options = attempts, wait, retention, retry_pause, label
         with _once.Call(self._engine(), guard, name, id, *options) as call:
             try:
                 return await _make_attempts(self, call, work)
@@ -482,15 +486,21 @@ class Client(BaseClient[Lock], _Keys):
                 raise
 
     async def lead(
-        self, name: str, work: Callable[[Held], Awaitable[T]], *, value: str | bytes = b""
+        self,
+        name: str,
+        work: Callable[[Held], Awaitable[T]],
+        *,
+        value: str | bytes = b"",
+        label: str | None = None,
     ) -> T:
         """Campaigns in an election, and runs `work` in each term that this process wins.
 
         When a term is lost or another client asks for it, the work is cancelled, and this
         campaigns again. So it does if the work fails with or from `Unavailable`. After any other
-        end of the work, this resigns and passes the result on. `value` is what observers see.
+        end of the work, this resigns and passes the result on. `value` is what observers see,
+        and `label` is as in `lock`.
         """
-        request = candidacy(name, value)
+        request = candidacy(name, value, label)
         while True:
             try:
                 term = await _acquire(self, request)
@@ -534,6 +544,7 @@ class Client(BaseClient[Lock], _Keys):
         *,
         count: int,
         member: str | None = None,
+        label: str | None = None,
     ) -> None:
         """Divides the shards 0 to `count` - 1 among the living members of a group, until cancelled.
 
@@ -543,11 +554,15 @@ class Client(BaseClient[Lock], _Keys):
 
         A shard has one owner at a time. The shares differ by at most one, and few shards move when
         a member comes or goes. All must pass the same `count`, and each its own id, by default a
-        unique one. Raises `Unsupported` if the cluster is older than 0.10.0.
+        unique one. Raises `Unsupported` if the cluster is older than 0.10.0. `label` is as in
+        `lock`.
         """
-        sharing = Sharing(self._engine(), group, member, whole("count", count, MOST_SHARDS))
+        sharing = Sharing(
+            self._engine(), group, member, whole("count", count, MOST_SHARDS), to_label(label)
+        )
 
         async def work_and_pause(shard: Shard) -> None:
+            shard._ticket.report_grant()
             await work(shard)
             await _wait(shard._ticket.changes, shard._ticket.has_ended, RESTART_SECONDS)
 
@@ -568,7 +583,7 @@ class Client(BaseClient[Lock], _Keys):
         finally:
             sharing.stop()
             for ticket in sharing.working.values():
-                ticket.release()
+                ticket.abandon()
         raise failure
 
     async def close(self, *, drain: float | None = None) -> None:
@@ -666,8 +681,8 @@ async def _acquire(client: Client, request: Spec) -> Held:
         ticket.keeper = asyncio.current_task()
         _blocks.note_acquired(ticket)
         return Held(ticket, client)
-    except BaseException:
-        ticket.release()
+    except BaseException as error:
+        ticket.abandon(error)
         raise
 
 
