@@ -11,12 +11,12 @@ import (
 
 // A Client has one session with a cluster. It is safe for concurrent use.
 type Client struct {
-	config    Config
-	cluster   *rpc.Cluster
-	session   *session
-	close     func() error
-	published *publications
-	lookups   lookups
+	config       Config
+	cluster      *rpc.Cluster
+	session      *session
+	close        func() error
+	published    *publications
+	hookFailures hookFailures
 	// closing ends when a close begins, and stopping when its drain is over.
 	closing, stopping           context.Context
 	beginClosing, beginStopping context.CancelFunc

@@ -318,6 +318,8 @@ func TestWrongArgumentsAreInvalid(t *testing.T) {
 		hf.Lock(""),
 		hf.Lock(strings.Repeat("a", maxRequestBytes+1)),
 		hf.Lock("a").Weight(2),
+		hf.Lock("a").Label("\xff"),
+		hf.All(hf.Lock("a").Label(strings.Repeat("a", maxLabelBytes+1))),
 		hf.Semaphore("a", -1),
 		hf.Semaphore("a", 3).Weight(0),
 		hf.All(),

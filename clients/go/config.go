@@ -2,6 +2,7 @@ package holdfast
 
 import (
 	"cmp"
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -69,6 +70,13 @@ type Config struct {
 	// Logger gets the client's events, each with its name in the attribute "event". Without one, lost locks and
 	// mistakes such as a stray endpoint go to [slog.Default], and the rest nowhere.
 	Logger *slog.Logger `json:"-"`
+	// OnLock is called when a lock is requested, when the wait has ended, and when the hold has ended. It serves traces
+	// and metrics, and can supply the label of each request: see [LockEvent].
+	//
+	// It runs on the goroutine that requests or releases the lock, so calls can be concurrent. ctx is that of the request,
+	// and may have ended. A slow hook delays its caller, which may hold the lock already, but never a renewal. A panic
+	// changes nothing for the request, and is logged as the warning "hook", at most once a minute.
+	OnLock func(ctx context.Context, event *LockEvent) `json:"-"`
 
 	// err is what FromEnv could not parse.
 	err error

@@ -37,4 +37,10 @@
 //
 // Requests of [Client.All] cannot deadlock each other, but one can deadlock with nested locks of the same names. A wait
 // logs the warning "waiting" after 30 s, with the holder and the outer locks.
+//
+// # Slow requests
+//
+// [Lock.Label] names a request, so that a waiter's [BusyError] leads to the very request that is in its way. A holder that
+// has kept others waiting for 10 s logs the warning "blocking", with its label and its call site. [Config.OnLock] connects all
+// waits and holds to traces and metrics.
 package holdfast

@@ -19,6 +19,11 @@ func (c *Client) Election(name, value string) Election {
 	return Election{lock}
 }
 
+// Label returns a candidacy with a label, like [Lock.Label].
+func (e Election) Label(label string) Election {
+	return Election{e.lock.Label(label)}
+}
+
 // Lead campaigns, and runs work in each term. The token of the [Held] is the term.
 //
 // If the leadership is lost, or another client asks for it, the context of work ends with [ErrLost] or [ErrAsked] as

@@ -55,17 +55,18 @@ var errDismissed = errors.New("the wait was ended by force")
 // A BusyError is an [ErrBusy] with details.
 type BusyError struct {
 	Name string
-	// Owner and Token describe the first holder. Token is 0 if there is none, or if the client could not look it up
-	// before the end of the wait.
+	// Owner, Token and Label describe the first holder. Token is 0 if the cluster has not named one before the end of
+	// the wait.
 	Owner string
 	Token int64
+	Label string
 }
 
 func (e *BusyError) Error() string {
 	if e.Owner == "" && e.Token == 0 {
 		return fmt.Sprintf("holdfast: %q is busy: the holder is unknown", e.Name)
 	}
-	return fmt.Sprintf("holdfast: %q is busy: held by %q with token %d", e.Name, e.Owner, e.Token)
+	return fmt.Sprintf("holdfast: %q is busy: held by %s with token %d", e.Name, withLabel(e.Owner, e.Label), e.Token)
 }
 
 // Is matches [ErrBusy].

@@ -19,20 +19,26 @@ const (
 // A Group describes the membership of this process in a group. Members in other languages can be in the same one.
 // A group has at most 1,000 members.
 type Group struct {
-	client       *Client
-	name, member string
+	client              *Client
+	name, member, label string
 }
 
 // Group describes a membership under an id of 1 to 1,024 bytes. The group uses
 // the locks NAME/members, NAME/workers and NAME/shard-N.
 func (c *Client) Group(name, member string) Group {
-	return Group{c, name, member}
+	return Group{client: c, name: name, member: member}
+}
+
+// Label labels the membership and the lock of each shard, like [Lock.Label].
+func (g Group) Label(label string) Group {
+	g.label = label
+	return g
 }
 
 // entry describes the hold with which this process appears in the group.
 func (g Group) entry(suffix string) Lock {
 	lock := g.client.describe(wire.Want{Name: g.name + suffix, Weight: 1, Limit: wire.ReadLimit, Value: g.member})
-	lock.unwatched = true
+	lock.label, lock.unwatched = g.label, true
 	if g.name == "" || g.member == "" || len(g.member) > maxMemberBytes {
 		lock.err = invalid("a group needs a name, and a member id of 1 to %d bytes", maxMemberBytes)
 	}

@@ -29,6 +29,8 @@ type Held struct {
 
 	lock   Lock
 	handle protocol.Handle
+	// observer is nil without a hook.
+	observer *observer
 	// key is that of the first queue entry.
 	key string
 	// outer is the hold from whose context the caller's derives, or nil.
@@ -56,6 +58,8 @@ type Held struct {
 	isStarting, hasReturned bool
 	// offeredKey is the record for which a Once offers a result, until that is recorded or logged.
 	offeredKey string
+	// obstacle is the latest one that the cluster has named, or nil.
+	obstacle *wire.Obstacle
 	// err is why the wait has failed or the hold has ended, other than by its release.
 	err error
 	// cause is that of ctx, from the moment at which its end is decided.
@@ -146,6 +150,9 @@ func (h *Held) Valid() bool {
 // It returns an error only if the lock was lost or the client was closed before. Further calls return the same result.
 func (h *Held) Release() error {
 	isFirst, err := h.release()
+	if isFirst && h.observer != nil {
+		h.observer.held(err)
+	}
 	if isFirst && h.lock.wait == 0 {
 		// The work is done, and the release continues in any case.
 		_ = h.awaitRelease(context.Background(), maxTryRelease)
@@ -327,6 +334,7 @@ func (h *Held) grant(granted wire.Granted) {
 		h.Places = append(h.Places, place)
 	}
 	h.Token, h.Slot, h.Floor, h.granted = granted.Token, h.Places[0].Slot, h.Places[0].Floor, true
+	h.obstacle = cmp.Or(granted.Obstacle, h.obstacle)
 	close(h.settled)
 }
 
@@ -337,7 +345,8 @@ func (h *Held) fail(why any) {
 	}
 	switch why := why.(type) {
 	case wire.Busy:
-		h.end(&BusyError{Name: why.Name, Owner: why.Owner, Token: why.Token})
+		h.obstacle = &why.Obstacle
+		h.end(h.busy())
 	case wire.Refused:
 		h.end(fromRefusal(h.lock.wants, why))
 	case wire.Lost:

@@ -41,6 +41,9 @@ type Contender struct {
 	Owner, Value  string
 	Token         int64
 	Weight, Limit uint32
+	// Label and Kind are those of its request.
+	Label string
+	Kind  Kind
 }
 
 // A Queue has the first 1,000 queue entries of a lock, in order.
@@ -55,7 +58,10 @@ func (c *Client) Queue(ctx context.Context, name string) (Queue, error) {
 	lock, err := c.readLock(ctx, name)
 	convert := func(places []wire.Place) (contenders []Contender) {
 		for _, place := range places {
-			contenders = append(contenders, Contender{Owner: place.Owner, Value: place.Value, Token: place.Token, Weight: place.Weight, Limit: place.Limit})
+			contenders = append(contenders, Contender{
+				Owner: place.Owner, Value: place.Value, Token: place.Token, Weight: place.Weight, Limit: place.Limit,
+				Label: place.Label, Kind: kinds[place.Kind],
+			})
 		}
 		return contenders
 	}

@@ -44,6 +44,9 @@ type Lock struct {
 	wants  []wire.Want
 	wait   time.Duration
 	role   role
+	label  string
+	// caller is set for the requests of a plainLock.
+	caller callSite
 	// yields is set for candidates, which step back when they are asked to.
 	yields bool
 	// hasDefaultWait means that the application has not limited the wait of a Once.
@@ -74,7 +77,8 @@ func (c *Client) Semaphore(name string, limit int) Lock {
 }
 
 // All describes up to 16 locks with distinct names, which are granted together and with one token. Such requests
-// cannot deadlock each other. The loss of one name cancels the work. The shortest wait of the locks applies.
+// cannot deadlock each other. The loss of one name cancels the work. The shortest wait of the locks applies,
+// and their first label.
 //
 // A request occupies its free names while it waits for the others. So it can deadlock with a caller that nests locks of
 // the same names, even in sorted order.
@@ -82,6 +86,7 @@ func (c *Client) All(locks ...Lock) Lock {
 	all := c.describe()
 	for _, l := range locks {
 		all.wants, all.wait, all.err = append(all.wants, l.wants...), min(all.wait, l.wait), cmp.Or(all.err, l.err)
+		all.label = cmp.Or(all.label, l.label)
 	}
 	return all
 }
@@ -101,9 +106,18 @@ func (l Lock) Weight(weight int) Lock {
 	return l
 }
 
+// Label returns a lock whose requests have a label of at most 256 bytes of UTF-8, such as a trace id or an order. It appears
+// beside [Config.Owner]: in the errors and warnings of waiters, in holdfast locks show and history, and in the web UI. Every
+// user who may read the lock sees it. [Config.OnLock] can label all requests in one place.
+func (l Lock) Label(label string) Lock {
+	l.label = label
+	return l
+}
+
 // Wait returns a lock that waits for at most limit, and then fails with [ErrBusy], or with [ErrUnavailable] during
-// an outage. Unlike a deadline of the context, this does not limit the work. Without Wait, a lock waits for as long as
-// its context lasts, also through outages, and logs a warning after 30 s. A limit of 0 or less is [Lock.Try].
+// an outage. Unlike a deadline of the context, this does not limit the work, and its error names the holder. Without Wait,
+// a lock waits for as long as its context lasts, also through outages, and logs a warning after 30 s. A limit of 0 or less
+// is [Lock.Try].
 func (l Lock) Wait(limit time.Duration) Lock {
 	l.wait = max(limit, 0)
 	return l
@@ -120,6 +134,7 @@ func (l Lock) Try() Lock {
 // The context of work ends with ctx, when the lock is lost, and when the client is closed. Do returns the error of
 // work. If the lock was lost before work returned, it returns an [ErrLost] too, even if work returned nil.
 func (l Lock) Do(ctx context.Context, work Work) error {
+	l.caller = findCaller()
 	held, err := l.acquire(ctx, ctx)
 	if err != nil {
 		return err
@@ -130,6 +145,7 @@ func (l Lock) Do(ctx context.Context, work Work) error {
 // Acquire acquires the lock for work that does not fit into one function. ctx limits only the wait. The caller must
 // work under [Held.Context], and call [Held.Release] when the work has stopped, also after a loss.
 func (l Lock) Acquire(ctx context.Context) (*Held, error) {
+	l.caller = findCaller()
 	return l.acquire(ctx, context.WithoutCancel(ctx))
 }
 
@@ -138,18 +154,33 @@ func (l Lock) acquire(ctx, parent context.Context) (*Held, error) {
 	if err := cmp.Or(l.check(), ctx.Err(), l.checkReentry(ctx)); err != nil {
 		return nil, err
 	}
-	s, held := l.client.session, newHeld(parent, l)
-	waiter := waiter{held: held, beganAt: time.Now()}
+	if l.client.config.OnLock != nil {
+		return l.acquireObserved(ctx, parent)
+	}
+	held := newHeld(parent, l)
+	if err := held.request(ctx); err != nil {
+		return nil, err
+	}
+	return held, nil
+}
+
+// request waits for the grant. After an error, the request has been withdrawn.
+func (h *Held) request(ctx context.Context) error {
+	s, l := h.lock.client.session, &h.lock
+	waiter := waiter{held: h, beganAt: time.Now()}
 	s.mu.Lock()
-	if s.refuses(l, held.outer) {
-		held.fail(ErrClosed)
+	if s.refuses(*l, h.outer) {
+		h.fail(ErrClosed)
 	} else {
 		s.lastHandle++
-		held.handle = s.lastHandle
-		s.holds[held.handle] = held
+		h.handle = s.lastHandle
+		s.holds[h.handle] = h
 		s.step(protocol.Acquire{
-			Handle:  held.handle,
+			Handle:  h.handle,
 			Wants:   l.wants,
+			Label:   l.label,
+			Kind:    l.kind(),
+			Explain: l.hasShortWait() || h.observer != nil,
 			Try:     l.wait == 0,
 			Yield:   l.yields,
 			Watched: !l.unwatched,
@@ -162,16 +193,25 @@ func (l Lock) acquire(ctx, parent context.Context) (*Held, error) {
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if held.granted {
+	if h.granted {
 		// The process may have been paused since the grant.
 		s.step(protocol.Tick{})
 		why = nil
 	}
-	if why = cmp.Or(cancelled, held.err, why); why != nil {
-		s.abandon(held, why)
-		return nil, why
+	if why = cmp.Or(cancelled, h.err, why); why != nil {
+		s.abandon(h, why)
 	}
-	return held, nil
+	return why
+}
+
+func (l Lock) kind() wire.Kind {
+	switch {
+	case l.yields:
+		return wire.KindElection
+	case l.role == onceLock:
+		return wire.KindOnce
+	}
+	return wire.KindLock
 }
 
 func (l Lock) check() error {
@@ -193,7 +233,7 @@ func (l Lock) check() error {
 			return invalid("%q is named twice", want.Name)
 		}
 	}
-	return nil
+	return checkLabel(l.label)
 }
 
 // repeat is Do, but starts again whenever the wait or the work was interrupted by the cluster, or by an outage.

@@ -22,7 +22,7 @@ const (
 	maxDuration = math.MaxUint32 * time.Second
 	// lastMoment remains of a wait that has run out. 0 would be a try, which has a longer time limit.
 	lastMoment = time.Millisecond
-	// With this value, waiters count as standbys and raise no alert.
+	// With this value, waiters count as standbys and raise no alert, even before cluster version 7.
 	onceValue = "holdfast:once"
 )
 
@@ -108,6 +108,12 @@ func (o Once) RetryPause(pause time.Duration) Once {
 func (o Once) Wait(limit time.Duration) Once {
 	o.lock = o.lock.Wait(limit)
 	o.lock.hasDefaultWait = false
+	return o
+}
+
+// Label labels the requests for the lock, like [Lock.Label].
+func (o Once) Label(label string) Once {
+	o.lock = o.lock.Label(label)
 	return o
 }
 

@@ -245,6 +245,10 @@ func (s *session) perform(action protocol.Action) {
 		offer(s.opened, nil)
 	case protocol.Grant:
 		s.granted(s.holds[action.Handle], action.Granted)
+	case protocol.Obstructed:
+		s.holds[action.Handle].obstacle = &action.Obstacle
+	case protocol.Blocking:
+		s.holds[action.Handle].warnOfBlocking(action)
 	case protocol.Fail:
 		s.holds[action.Handle].fail(action.Why)
 		delete(s.holds, action.Handle)
@@ -259,7 +263,8 @@ func (s *session) perform(action protocol.Action) {
 			held.writesUntil = held.writesUntil.Add(s.machine.Grace())
 		}
 		if !held.hasReturned {
-			s.events.report(slog.LevelError, "lost", "a lock is lost", "lock", held.name(), "token", held.Token, "reason", action.Lost.Reason)
+			s.events.report(slog.LevelError, "lost", "a lock is lost", "lock", held.name(), labelAttr("label", held.lock.label),
+				"token", held.Token, "reason", action.Lost.Reason)
 		}
 	case protocol.Ask:
 		s.holds[action.Handle].ask(Ask{By: action.Asked.By, Reason: action.Asked.Reason})

@@ -107,7 +107,7 @@ func (g Group) runShard(ctx context.Context, shard int, work Work, fail func(err
 		})
 		return work(working, h)
 	}
-	lock := g.client.Lock(g.name + "/shard-" + strconv.Itoa(shard))
+	lock := g.client.Lock(g.name + "/shard-" + strconv.Itoa(shard)).Label(g.label)
 	for {
 		if err := lock.repeat(ctx, watched); err != nil {
 			return err

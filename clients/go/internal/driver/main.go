@@ -33,7 +33,8 @@ type command struct {
 	onceFields
 	Do, ID, Hold                    string
 	Name, Member, Owner, Key, Value string
-	Then                            string
+	Then, Label                     string
+	Hook                            *hook
 	ThenPut                         string `json:"then_put"`
 	ThenOnce                        string `json:"then_once"`
 	TTL, Grace, Watchdog, Seconds   float64
@@ -141,6 +142,11 @@ func (d *driver) start(next command) {
 			done := event{}
 			if err := d.run(ctx, hf, c, held, done); err != nil {
 				done["error"], done["message"] = kind(err), err.Error()
+				if busy := new(holdfast.BusyError); errors.As(err, &busy) {
+					if done["holder_label"] = nil; busy.Token != 0 {
+						done["holder_label"] = busy.Label
+					}
+				}
 			}
 			d.print(c, "done", done)
 		}(d.client)
@@ -159,19 +165,22 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 		config.TTL, config.Grace, config.Watchdog = seconds(c.TTL), seconds(c.Grace), seconds(c.Watchdog)
 		config.Owner, config.Timeout = c.Owner, cmp.Or(seconds(c.Timeout), timeout)
 		config.Logger = slog.New(logPrinter{slog.DiscardHandler, d, c.Blocks})
+		if c.Hook != nil {
+			config.OnLock = d.onLock(*c.Hook)
+		}
 		hf, err = holdfast.Connect(ctx, config)
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		d.client = hf
 	case "acquire":
-		err = lock(hf, c.command).Do(ctx, work)
+		err = lock(hf, c.command).Label(c.Label).Do(ctx, work)
 	case "once":
 		err = d.once(ctx, hf, c, done)
 	case "lead":
-		err = hf.Election(c.Name, c.Value).Lead(ctx, work)
+		err = hf.Election(c.Name, c.Value).Label(c.Label).Lead(ctx, work)
 	case "shards":
 		work := func(ctx context.Context, shard int, h *holdfast.Held) error { return d.work(ctx, c, shard, h) }
-		err = hf.Group(c.Name, c.Member).Shards(ctx, c.Count, work)
+		err = hf.Group(c.Name, c.Member).Label(c.Label).Shards(ctx, c.Count, work)
 	case "group":
 		for members, err := range hf.Group(c.Name, c.Member).Join(ctx) {
 			if err != nil {

@@ -21,7 +21,7 @@ type onceFields struct {
 }
 
 func (d *driver) once(ctx context.Context, hf *holdfast.Client, c *call, done event) (err error) {
-	once := hf.Once(c.Name, c.Run)
+	once := hf.Once(c.Name, c.Run).Label(c.Label)
 	if c.Attempts != nil {
 		once = once.Attempts(*c.Attempts)
 	}

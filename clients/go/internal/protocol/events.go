@@ -1,6 +1,10 @@
 package protocol
 
-import "holdfast.invalid/holdfast/internal/wire"
+import (
+	"time"
+
+	"holdfast.invalid/holdfast/internal/wire"
+)
 
 // A Handle names one acquisition. The caller chooses it, in increasing order. It outlives the ids on the wire,
 // which change when a waiter has to enter again.
@@ -19,6 +23,10 @@ type (
 	Acquire struct {
 		Handle Handle
 		Wants  []wire.Want
+		Label  string
+		Kind   wire.Kind
+		// Explain asks for the obstacle in each Enter.
+		Explain bool
 		// Try fails instead of waiting.
 		Try bool
 		// Yield goes to the back of the queue when it is asked to leave while it waits.
@@ -26,6 +34,8 @@ type (
 		// Watched needs Progress while it holds, if there is a watchdog.
 		Watched bool
 	}
+	// Explain asks what an acquisition waits for. Obstructed may follow.
+	Explain struct{ Handle Handle }
 	// Release ends an acquisition: its wait was cancelled, or its work has returned.
 	Release struct{ Handle Handle }
 	// Downgrade turns the exclusive places of a hold into read locks. It is answered by Downgraded or Lose.
@@ -115,6 +125,17 @@ type (
 		Handle  Handle
 		Granted wire.Granted
 	}
+	// Obstructed reports what an acquisition waits for.
+	Obstructed struct {
+		Handle   Handle
+		Obstacle wire.Obstacle
+	}
+	// Blocking reports that a hold has kept others waiting. It comes at most once for a hold.
+	Blocking struct {
+		Handle   Handle
+		HeldFor  time.Duration
+		Blocking wire.Blocking
+	}
 	// Fail ends a wait. Why is a wire.Busy, a wire.Refused, a wire.Lost, or the error of a rejected stream.
 	Fail struct {
 		Handle Handle
@@ -147,6 +168,7 @@ func (Retry) event()       {}
 func (NewPassword) event() {}
 func (Tick) event()        {}
 func (Acquire) event()     {}
+func (Explain) event()     {}
 func (Release) event()     {}
 func (Downgrade) event()   {}
 func (Progress) event()    {}
@@ -165,6 +187,8 @@ func (Send) action()       {}
 func (Late) action()       {}
 func (Ready) action()      {}
 func (Grant) action()      {}
+func (Obstructed) action() {}
+func (Blocking) action()   {}
 func (Fail) action()       {}
 func (Lose) action()       {}
 func (Ask) action()        {}

@@ -127,6 +127,11 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 	switch event := event.(type) {
 	case Acquire:
 		m.acquire(event)
+	case Explain:
+		if r := m.requests[event.Handle]; r != nil {
+			r.Explain, r.isExplainDue = true, true
+			m.explainIfDue(r)
+		}
 	case Release:
 		m.release(event.Handle)
 	case Downgrade:

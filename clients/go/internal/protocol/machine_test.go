@@ -217,3 +217,20 @@ func TestCloseEndsASessionThatIsBeingOpenedAndOpensNoOther(t *testing.T) {
 	closing().at(0, doubt, Drop{}, Stop{})
 	closing().at(2*second, Tick{}, Drop{}, Stop{})
 }
+
+func TestAnExplainWaitsUntilTheLeaderCanAnswerIt(t *testing.T) {
+	s, explain := holder(t, 0), send(wire.Explain{ID: 2})
+	s.at(0, Acquire{Handle: 2, Wants: wants}, enter(2))
+	s.at(0, Explain{2})
+	s.at(0, wire.Queued{ID: 2}, explain)
+	obstacle := wire.Obstacle{Name: "a", Token: 5}
+	s.at(0, wire.Explained{ID: 2, Obstacle: obstacle}, Obstructed{2, obstacle})
+
+	s.at(0, doubt, Drop{}, attach(2))
+	s.at(0, Acquire{Handle: 3, Wants: wants})
+	s.at(0, Explain{2})
+	s.at(0, Explain{3})
+	s.at(0, granted)
+	s.at(0, wire.Queued{ID: 2})
+	s.at(0, attached, Ready{}, explain, send(wire.Enter{ID: 3, Wants: wants, Explain: true}))
+}

@@ -26,9 +26,13 @@ type request struct {
 	// id is 0 while the request cannot have a place in the session.
 	id uint64
 	// granted is the server's latest grant for id. A waiter has one while the lease is in doubt.
-	granted     *wire.Granted
-	progressAt  time.Duration
-	queuedToken int64
+	granted               *wire.Granted
+	heldSince, progressAt time.Duration
+	// isQueued means that the cluster has said that it must wait.
+	isQueued bool
+	// isExplainDue means that an Explain waits for the answer to the Enter, or for a stream.
+	isExplainDue bool
+	isBlocking   bool
 	// relaxing has the names whose downgrade is not confirmed yet.
 	relaxing []string
 }
@@ -39,12 +43,9 @@ func (m *Machine) inOrder() []*request {
 	return slices.SortedFunc(maps.Values(m.requests), byAge)
 }
 
-// QueuedToken returns the token of an acquisition, if the cluster has said that it must wait, and otherwise 0.
-func (m *Machine) QueuedToken(handle Handle) int64 {
-	if r := m.requests[handle]; r != nil {
-		return r.queuedToken
-	}
-	return 0
+// IsQueued reports whether the cluster has said that an acquisition must wait.
+func (m *Machine) IsQueued(handle Handle) bool {
+	return m.requests[handle] != nil && m.requests[handle].isQueued
 }
 
 // Placed reports whether an acquisition may still have places.
@@ -84,6 +85,17 @@ func (m *Machine) enter(r *request) {
 	}
 	m.window.unsent = append(m.window.unsent, r)
 	m.sendEnters()
+}
+
+// explainIfDue sends an Explain as soon as the leader can answer it. A request without an id asks in its next Enter.
+func (m *Machine) explainIfDue(r *request) {
+	if !r.isExplainDue || r.state != waiting || r.id == 0 || m.link != up {
+		return
+	}
+	if _, isUnanswered := m.window.unanswered[r.id]; !isUnanswered {
+		r.isExplainDue = false
+		m.send(wire.Explain{ID: r.id})
+	}
 }
 
 // leave gives up the places of a request. Without a stream, reconcile does that later.
@@ -135,7 +147,7 @@ func (m *Machine) fail(r *request, why any) {
 // deliver starts the work of a granted waiter, if the lease is certain.
 func (m *Machine) deliver(r *request) {
 	if r.state == waiting && r.granted != nil && m.link == up && !m.expired {
-		r.state = holding
+		r.state, r.heldSince = holding, m.now
 		m.noteProgress(r)
 		m.started++
 		m.touch(r.Handle)
@@ -198,6 +210,7 @@ func (m *Machine) reconcile() {
 	for _, r := range m.inOrder() {
 		if m.named[r.id] {
 			m.relax(r)
+			m.explainIfDue(r)
 			continue
 		}
 		m.forgetID(r)
@@ -238,8 +251,16 @@ func (m *Machine) receive(response wire.Response) {
 		}
 	case wire.Queued:
 		if r := m.find(response.ID); r != nil {
-			r.queuedToken = response.Token
-			m.touch(r.Handle)
+			m.queued(r, response)
+		}
+	case wire.Explained:
+		if r := m.byID[response.ID]; r != nil && r.state == waiting {
+			m.emit(Obstructed{r.Handle, response.Obstacle})
+		}
+	case wire.Blocking:
+		if r := m.byID[response.ID]; r != nil && r.state != waiting && !r.isBlocking {
+			r.isBlocking = true
+			m.emit(Blocking{r.Handle, m.now - r.heldSince, response})
 		}
 	case wire.Left:
 		m.left(response.ID)
@@ -269,6 +290,16 @@ func (m *Machine) receive(response wire.Response) {
 		m.breakStream(false)
 		m.endSession()
 	}
+}
+
+func (m *Machine) queued(r *request, queued wire.Queued) {
+	r.isQueued = true
+	m.touch(r.Handle)
+	if queued.Obstacle != nil && r.state == waiting {
+		r.isExplainDue = false
+		m.emit(Obstructed{r.Handle, *queued.Obstacle})
+	}
+	m.explainIfDue(r)
 }
 
 func (m *Machine) granted(r *request, granted wire.Granted) {

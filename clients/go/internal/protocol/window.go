@@ -6,7 +6,7 @@ import (
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
-// A further Enter waits in the client while so many, or so many bytes of names and values, are unanswered.
+// A further Enter waits in the client while so many, or so many bytes of names, values and labels, are unanswered.
 const (
 	maxUnanswered      = 256
 	maxUnansweredBytes = 64 << 10
@@ -62,14 +62,14 @@ func (m *Machine) sendEnters() {
 		r := w.unsent[0]
 		w.unsent = w.unsent[1:]
 		m.lastID++
-		r.id = m.lastID
+		r.id, r.isExplainDue = m.lastID, false
 		m.byID[r.id] = r
-		size := 0
+		size := len(r.Label)
 		for _, want := range r.Wants {
 			size += len(want.Name) + len(want.Value)
 		}
 		w.unanswered[r.id] = size
 		w.bytes += size
-		m.send(wire.Enter{ID: r.id, Wants: r.Wants, OnlyIfFree: r.Try})
+		m.send(wire.Enter{ID: r.id, Wants: r.Wants, OnlyIfFree: r.Try, Label: r.Label, Kind: r.Kind, Explain: r.Explain})
 	}
 }

@@ -32,11 +32,17 @@ type Place struct {
 	Key, Owner, Value string
 	Token             int64
 	Weight, Limit     uint32
+	Label             string
+	Kind              Kind
+}
+
+func (d decoder) place() Place {
+	return Place{d.string(2), d.string(7), d.string(19), d.int(3), d.uint32(16), d.uint32(17), d.string(22), Kind(d.uint(23))}
 }
 
 func (d decoder) places(number uint64) (places []Place) {
 	for _, p := range d.repeated(number) {
-		places = append(places, Place{p.string(2), p.string(7), p.string(19), p.int(3), p.uint32(16), p.uint32(17)})
+		places = append(places, p.place())
 	}
 	return places
 }

@@ -1,6 +1,9 @@
 package wire
 
-import "math"
+import (
+	"math"
+	"time"
+)
 
 // SessionMethod is the path of the Session stream. proto/holdfast/v1/locks.proto describes its messages.
 const SessionMethod = "/holdfast.v1.Locks/Session"
@@ -29,6 +32,9 @@ type (
 		ID         uint64
 		Wants      []Want
 		OnlyIfFree bool
+		Label      string
+		Kind       Kind
+		Explain    bool
 	}
 	Want struct {
 		Name          string
@@ -41,7 +47,18 @@ type (
 		Name          string
 		Weight, Limit uint32
 	}
-	Close struct{}
+	Close   struct{}
+	Explain struct{ ID uint64 }
+)
+
+// A Kind is what a request is for.
+type Kind uint32
+
+// The values of Kind.
+const (
+	KindLock     Kind = 1
+	KindElection Kind = 2
+	KindOnce     Kind = 3
 )
 
 func (r Open) Encode() []byte {
@@ -62,7 +79,7 @@ func (r Enter) Encode() []byte {
 		want := encoder{}.string(1, w.Name).uint(2, uint64(w.Weight)).uint(3, uint64(w.Limit)).string(4, w.Value)
 		enter = enter.message(2, want)
 	}
-	return encoder{}.message(4, enter.bool(3, r.OnlyIfFree))
+	return encoder{}.message(4, enter.bool(3, r.OnlyIfFree).string(5, r.Label).uint(6, uint64(r.Kind)).bool(7, r.Explain))
 }
 
 func (r Leave) Encode() []byte {
@@ -78,6 +95,10 @@ func (Close) Encode() []byte {
 	return encoder{}.message(7, nil)
 }
 
+func (r Explain) Encode() []byte {
+	return encoder{}.message(8, encoder{}.uint(1, r.ID))
+}
+
 // A Response is one variant of SessionResponse.
 type Response any
 
@@ -86,13 +107,15 @@ type (
 	Attached struct{ Lease, TTLSeconds int64 }
 	Renewed  struct{ PingID uint64 }
 	Queued   struct {
-		ID    uint64
-		Token int64
+		ID       uint64
+		Token    int64
+		Obstacle *Obstacle
 	}
 	Granted struct {
-		ID     uint64
-		Token  int64
-		Places []Held
+		ID       uint64
+		Token    int64
+		Places   []Held
+		Obstacle *Obstacle
 	}
 	Held struct {
 		Name, Key   string
@@ -100,9 +123,22 @@ type (
 		Floor       int64
 	}
 	Busy struct {
-		ID          uint64
+		ID       uint64
+		Obstacle Obstacle
+	}
+	Explained Busy
+	// An Obstacle is a name and its holder.
+	Obstacle struct {
 		Name, Owner string
 		Token       int64
+		Label       string
+	}
+	Blocking struct {
+		ID              uint64
+		Name            string
+		Waited          time.Duration
+		Waiting, GaveUp int64
+		Waiter          Place
 	}
 	Refused struct {
 		ID      uint64
@@ -185,19 +221,16 @@ func DecodeResponse(data []byte) (Response, error) {
 var responseVariants = map[uint64]func(decoder) Response{
 	1: func(d decoder) Response { return Attached{Lease: d.int(1), TTLSeconds: d.int(3)} },
 	2: func(d decoder) Response { return Renewed{PingID: d.uint(1)} },
-	3: func(d decoder) Response { return Queued{ID: d.uint(1), Token: d.int(2)} },
+	3: func(d decoder) Response { return Queued{ID: d.uint(1), Token: d.int(2), Obstacle: d.obstacle(3)} },
 	4: func(d decoder) Response {
-		granted := Granted{ID: d.uint(1), Token: d.int(2)}
+		granted := Granted{ID: d.uint(1), Token: d.int(2), Obstacle: d.obstacle(5)}
 		for _, p := range d.repeated(4) {
 			held := Held{Name: p.string(1), Key: p.string(2), Limit: p.uint32(4), Slot: p.uint32(5), Floor: p.int(6)}
 			granted.Places = append(granted.Places, held)
 		}
 		return granted
 	},
-	5: func(d decoder) Response {
-		holder := d.message(3)
-		return Busy{ID: d.uint(1), Name: d.string(2), Owner: holder.string(7), Token: holder.int(3)}
-	},
+	5: func(d decoder) Response { return d.busy() },
 	6: func(d decoder) Response {
 		return Refused{ID: d.uint(1), Command: Command(d.uint(2)), Reason: Reason(d.uint(3)), Message: d.string(4)}
 	},
@@ -209,4 +242,23 @@ var responseVariants = map[uint64]func(decoder) Response{
 	10: func(d decoder) Response { return Left{ID: d.uint(1)} },
 	11: func(decoder) Response { return Closed{} },
 	12: func(decoder) Response { return Move{} },
+	15: func(d decoder) Response { return Explained(d.busy()) },
+	16: func(d decoder) Response {
+		waited := time.Duration(d.int(3)) * time.Millisecond
+		return Blocking{ID: d.uint(1), Name: d.string(2), Waited: waited, Waiting: d.int(4), GaveUp: d.int(5), Waiter: d.message(6).place()}
+	},
+}
+
+func (d decoder) busy() Busy {
+	holder := d.message(3).place()
+	return Busy{d.uint(1), Obstacle{Name: d.string(2), Owner: holder.Owner, Token: holder.Token, Label: holder.Label}}
+}
+
+// obstacle returns nil if the field is absent.
+func (d decoder) obstacle(number uint64) *Obstacle {
+	if !d.has(number) {
+		return nil
+	}
+	obstacle := d.message(number).busy().Obstacle
+	return &obstacle
 }
