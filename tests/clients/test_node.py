@@ -206,7 +206,7 @@ def traps(single: Cluster, project: Path, tmp_path: Path) -> Traps:
     return Traps(single, project, tmp_path)
 
 
-@pytest.mark.parametrize("mode", ["rows", "pool"])
+@pytest.mark.parametrize("mode", ["rows", "pool", "hook"])
 def test_a_blocked_loop_or_a_full_pool_costs_no_lock(
     single: Cluster, traps: Traps, mode: str
 ) -> None:

@@ -32,6 +32,6 @@ export function enclosingHolds(): Hold[] {
 export function callSite(method: (...parameters: never[]) => unknown): () => string | undefined {
   const trace: { stack?: unknown } = {};
   Error.captureStackTrace(trace, method);
-  // Formatting costs most, and only a long wait needs it.
+  // Formatting costs most, and only a warning needs it.
   return () => /^\s+at (.+)/m.exec(String(trace.stack))?.[1];
 }

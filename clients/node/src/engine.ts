@@ -12,13 +12,25 @@ import {
   Unavailable,
 } from "./errors.js";
 import { Hold } from "./hold.js";
-import { refuseReentry, warnOfLongWait } from "./long-wait.js";
-import type { Ask, Grant, Log, Notice, Outcome, SessionState, Status, Wish } from "./messages.js";
+import { Hook, Trail } from "./hook.js";
+import { describeBlocking, refuseReentry, warnOfLongWait } from "./long-wait.js";
+import type {
+  Ask,
+  Grant,
+  Log,
+  Notice,
+  Obstacle,
+  Outcome,
+  SessionState,
+  Skip,
+  Status,
+  Wish,
+} from "./messages.js";
 import type { CloseOptions } from "./options.js";
 import { admit, registry } from "./redirect.js";
 import { expectTime, graceOf, type Options, resolveSettings, type Settings } from "./settings.js";
 import { anyOf, onAbort, type Signal, Stop } from "./stop.js";
-import { escaped } from "./text.js";
+import { escaped, labelled } from "./text.js";
 
 export type Wanted = Omit<Wish, "hold">;
 
@@ -29,8 +41,15 @@ export interface Origin {
   outer: Hold[];
   /** The application has chosen no limit, so a wait for its own lock would hang. */
   mayHang?: boolean;
-  /** Only a call that is no standby has it, and warns of a long wait. */
+  /** Only a call that is no standby has it, and warns of a long wait and of blocking others. */
   site?: () => string | undefined;
+}
+
+/** What the worker has reported of a running wait. */
+interface Wait {
+  /** A request to release may arrive just before the grant. */
+  asked?: Ask;
+  obstacle?: Obstacle;
 }
 
 /** It leaves 3 of the 10 s of `docker stop` to stop the remaining work and to release its locks. */
@@ -47,8 +66,8 @@ export class Engine {
   /** The results of `once` that are neither recorded nor reported. */
   readonly offers = new Map<Hold, Outcome>();
   readonly #holds = new Map<number, Hold>();
-  /** The running waits. A request to release may arrive just before the grant. */
-  readonly #waits = new Map<number, { asked?: Ask }>();
+  readonly #waits = new Map<number, Wait>();
+  readonly #hook?: Hook;
   /** One for each wait, hold or membership. It resolves when that is over. */
   readonly #uses = new Set<Promise<unknown>>();
   #options: Options;
@@ -65,9 +84,10 @@ export class Engine {
     const { endpoints, ttlMs } = this.settings;
     const trouble = "no member has responded yet";
     this.#session = { endpoint: endpoints[0] as string, trouble, ttlMs, usableUntil: 0 };
-    const { onEvent = warn } = options;
+    const { onEvent = warn, onLock } = options;
     // An exception of the listener must not interrupt the handling of a loss.
     this.log = (event, text) => queueMicrotask(() => onEvent(event, escaped(text)));
+    this.#hook = onLock && new Hook(onLock, clock, this.log);
     const onDeath = (error: HoldfastError) => {
       for (const hold of this.#holds.values()) hold.lose(error.message);
       this.#stopAll(error);
@@ -119,10 +139,14 @@ export class Engine {
     return (await this.enter(wanted, origin)) as Hold;
   }
 
-  async enter(wanted: Wanted, origin: Origin): Promise<Hold | { done: number }> {
+  async enter(wanted: Wanted, origin: Origin): Promise<Hold | Skip> {
     expectTime("waitMs", wanted.waitMs);
     const [stop, forget] = this.#endOfWait(origin);
-    const entered = this.#wait(wanted, origin, stop).finally(forget);
+    const { once } = wanted.terms;
+    const waiting = once
+      ? this.#waitUnlessDone(wanted, origin, stop)
+      : this.#wait(wanted, origin, stop);
+    const entered = waiting.finally(forget);
     this.track(entered.then((it) => (it instanceof Hold ? it.left : undefined)));
     return entered;
   }
@@ -230,22 +254,63 @@ export class Engine {
     return [stop, forget];
   }
 
-  async #wait(wanted: Wanted, origin: Origin, stop: Stop): Promise<Hold | { done: number }> {
+  /** An id that has succeeded needs no request for the lock, so the hook receives nothing of it. */
+  async #waitUnlessDone(wanted: Wanted, origin: Origin, stop: Stop): Promise<Hold | Skip> {
     stop.throwIfAborted();
-    const handle = this.nextNumber();
-    const early: { asked?: Ask } = {};
-    this.#waits.set(handle, early);
-    const asking = this.#ask({ ...wanted, hold: handle }, origin, stop);
-    const grant = await asking.finally(() => this.#waits.delete(handle));
-    if ("done" in grant) return grant;
+    const [hold, endAt] = [this.nextNumber(), clock.now() + wanted.waitMs];
+    const finding = this.bridge.call("findSuccess", { ...wanted, hold });
+    const skip = await this.#cancellable(finding, hold, stop);
+    // A wait must not turn into a try.
+    const waitMs = Math.max(endAt - clock.now(), Math.min(wanted.waitMs, 1));
+    return skip ?? this.#wait({ ...wanted, waitMs }, origin, stop);
+  }
 
-    const { terms } = wanted;
-    const names = terms.claims.map((it) => it.name).join(", ");
-    const onLoss = (cause: string) => this.#reportLoss(names, cause);
-    const hasLeftAll = () => this.#hasLeftAll;
-    const hold = new Hold({ bridge: this.bridge, clock, handle, terms, grant, onLoss, hasLeftAll });
+  async #wait(wanted: Wanted, origin: Origin, stop: Stop): Promise<Hold | Skip> {
+    stop.throwIfAborted();
+    const wish: Wish = { ...wanted, hold: this.nextNumber() };
+    const trail = this.#hook && new Trail(this.#hook, wish.terms);
+    if (trail) [wish.terms, wish.explains] = [trail.terms, true];
+    const wait: Wait = {};
+    this.#waits.set(wish.hold, wait);
+    try {
+      const grant = await this.#ask(wish, wait, origin, stop);
+      if ("done" in grant) {
+        trail?.granted(grant.token, wait.obstacle);
+        trail?.released();
+        return grant;
+      }
+      const hold = this.#adopt(wish, grant, origin, trail);
+      if (wait.asked) hold.noteAsk(wait.asked);
+      if (stop.aborted) hold.stop(stop.reason);
+      if (hold.signal.aborted) {
+        await hold.discard();
+        throw hold.signal.reason;
+      }
+      trail?.granted(hold.token, wait.obstacle);
+      return hold;
+    } catch (error) {
+      trail?.failed(error, wait.obstacle, origin.signal);
+      throw error;
+    } finally {
+      this.#waits.delete(wish.hold);
+    }
+  }
+
+  #adopt({ hold: handle, terms }: Wish, grant: Grant, origin: Origin, trail?: Trail): Hold {
+    const { site } = origin;
+    const names = terms.claims.map((it) => it.name).join(", ") + labelled(terms.label);
+    const hold = new Hold({
+      bridge: this.bridge,
+      clock,
+      handle,
+      terms,
+      grant,
+      hasLeftAll: () => this.#hasLeftAll,
+      onLoss: (cause) => this.#reportLoss(names, cause),
+      onBlocking: site && ((it) => this.log("blocking", describeBlocking(it, terms.label, site()))),
+      onRelease: trail && ((loss) => trail.released(loss)),
+    });
     this.#holds.set(handle, hold);
-    if (early.asked) hold.noteAsk(early.asked);
     const { verbose } = this.#options;
     if (verbose) this.log("granted", `granted ${names} with token ${hold.token}`);
     const [end, forget] = anyOf(origin.signal, hold.isJob ? this.closing : this.draining);
@@ -255,24 +320,35 @@ export class Engine {
       if (verbose) this.log("released", `released ${names} with token ${hold.token}`);
     });
     onAbort(end, () => hold.stop(end.reason));
-    if (stop.aborted) hold.stop(stop.reason);
-    if (!hold.signal.aborted) return hold;
-    await hold.discard();
-    throw hold.signal.reason;
+    return hold;
   }
 
-  async #ask(wish: Wish, origin: Origin, stop: Stop): Promise<Grant | { done: number }> {
+  #ask(wish: Wish, wait: Wait, origin: Origin, stop: Stop): Promise<Grant | Required<Skip>> {
     const asking = this.bridge.call("acquire", wish);
     const { outer, site, mayHang } = origin;
-    const ends = [onAbort(stop, () => this.bridge.finish("cancel", wish.hold))];
-    const explain = () => this.bridge.finish("explain", wish.hold);
-    if (site) ends.push(warnOfLongWait(clock, this.log, wish, { outer, site, explain }));
+    const ends: (() => void)[] = [];
+    if (site) {
+      const explain = () => this.bridge.finish("explain", wish.hold);
+      const waiter = { outer, site, explain, obstacle: () => wait.obstacle };
+      ends.push(warnOfLongWait(clock, this.log, wish, waiter));
+    }
     if (mayHang) {
       const own = outer.filter((it) => this.#isOwn(it));
       ends.push(refuseReentry(clock, wish.terms, own, (error) => stop.abort(error)));
     }
+    return this.#cancellable(asking, wish.hold, stop, ends);
+  }
+
+  /** Awaits the worker's call with this number, which `stop` cancels. Then it calls all `ends`. */
+  async #cancellable<T>(
+    call: Promise<T>,
+    id: number,
+    stop: Stop,
+    ends: (() => void)[] = [],
+  ): Promise<T> {
+    ends.push(onAbort(stop, () => this.bridge.finish("cancel", id)));
     try {
-      return await asking;
+      return await call;
     } catch (error) {
       throw stop.aborted ? stop.reason : error;
     } finally {
@@ -291,9 +367,14 @@ export class Engine {
     if (notice.kind === "event") this.log(notice.event, notice.text);
     else if (notice.kind === "session") this.#noteSession(notice.state);
     else if (notice.kind === "ended") this.#holds.get(notice.hold)?.check();
-    else {
-      const early = this.#waits.get(notice.hold);
-      if (early) early.asked = notice.ask;
+    else if (notice.kind === "blocking")
+      this.#holds.get(notice.hold)?.noteBlocking(notice.blocking);
+    else if (notice.kind === "obstacle") {
+      const wait = this.#waits.get(notice.hold);
+      if (wait) wait.obstacle = notice.obstacle;
+    } else {
+      const wait = this.#waits.get(notice.hold);
+      if (wait) wait.asked = notice.ask;
       this.#holds.get(notice.hold)?.noteAsk(notice.ask);
     }
   }

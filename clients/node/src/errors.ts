@@ -15,7 +15,7 @@ export class HoldfastError extends Error {
 /** Others held the lock for the whole wait. */
 export class Busy extends HoldfastError {
   override readonly code = "busy";
-  /** The first holder, unless there is none, or no member has named it in time. */
+  /** The first holder with its label, unless there is none, or no member has named it in time. */
   readonly holder?: Holder;
 
   constructor(message?: string, options?: ErrorOptions & { holder?: Holder }) {

@@ -6,7 +6,15 @@ import { type Clock, deferred } from "./clock.js";
 import { LockLost } from "./errors.js";
 import { encoded, Keys, type TransactOptions, type Value, type Values } from "./keys.js";
 import { Lease } from "./lease.js";
-import { type Ask, type Grant, type Parting, type Place, SHARED, type Terms } from "./messages.js";
+import {
+  type Ask,
+  type Blocking,
+  type Grant,
+  type Parting,
+  type Place,
+  SHARED,
+  type Terms,
+} from "./messages.js";
 import { expect } from "./settings.js";
 import { claimOf } from "./terms.js";
 
@@ -114,6 +122,9 @@ export interface Parts {
   hasLeftAll(): boolean;
   /** Reports a loss, and returns its error. */
   onLoss(cause: string): LockLost;
+  onBlocking?(blocking: Blocking): void;
+  /** It is called once, when the worker has the release. */
+  onRelease?(loss?: LockLost): void;
 }
 
 export class Hold implements Held, Term, Attempt, Shard {
@@ -205,6 +216,10 @@ export class Hold implements Held, Term, Attempt, Shard {
     this.#ask.resolve(ask);
   }
 
+  noteBlocking(blocking: Blocking): void {
+    this.#parts.onBlocking?.(blocking);
+  }
+
   /** Notes that the work has ended. Returns the loss, if the lock was lost before. */
   end({ hasReturned = false } = {}): LockLost | undefined {
     this.check();
@@ -225,7 +240,10 @@ export class Hold implements Held, Term, Attempt, Shard {
 
   release = async (): Promise<void> => {
     const loss = this.#hasEnded ? undefined : this.end();
-    this.#releasing ??= this.#parts.bridge.finish("release", this.handle, this.#parting);
+    if (!this.#releasing) {
+      this.#releasing = this.#parts.bridge.finish("release", this.handle, this.#parting);
+      this.#parts.onRelease?.(this.#loss);
+    }
     await this.#releasing;
     this.#left.resolve();
     if (loss) throw loss;

@@ -20,9 +20,10 @@ export {
 } from "./errors.js";
 export type { Group } from "./group.js";
 export type { Attempt, Guard, Held, Holding, RelaxOptions, Shard, Term } from "./hold.js";
+export type { LockEvent } from "./hook.js";
 export type { Contender, Incumbent, Queue } from "./insight.js";
 export type { TransactOptions, Value, Values } from "./keys.js";
-export type { Ask, EventName, Holder, Leader, Place, Status } from "./messages.js";
+export type { Ask, EventName, Holder, Kind, Leader, Obstacle, Place, Status } from "./messages.js";
 export type {
   CallOptions,
   CampaignOptions,

@@ -3,10 +3,15 @@
 import type { Engine } from "./engine.js";
 import { Feed } from "./feed.js";
 import { checked } from "./keys.js";
-import type { Leader } from "./messages.js";
+import type { Kind, Leader } from "./messages.js";
 import type { CallOptions } from "./options.js";
 import type { Entry, Lock } from "./proto.js";
 import { decodeKey, decodeValue, encodeKey } from "./text.js";
+
+const KINDS = new Map<unknown, Kind>([
+  ["KIND_ELECTION", "election"],
+  ["KIND_ONCE", "once"],
+]);
 
 /** A leader, with its value both as text and as bytes. */
 export interface Incumbent extends Leader {
@@ -20,6 +25,9 @@ export interface Contender {
   value: Buffer;
   weight: number;
   limit: number;
+  /** It is empty if its request has none. */
+  label: string;
+  kind: Kind;
 }
 
 /** The first 1,000 queue entries of a lock, in order. `holding` and `waiting` count all. */
@@ -69,15 +77,17 @@ export function queueOf({
   holding = "0",
   waiting = "0",
 }: Lock): Queue {
-  const contenderOf = ({ owner = "", token, value, weight = 0, limit = 0 }: Entry) => {
-    return { owner, token: Number(token), value: decodeValue(value), weight, limit };
-  };
   return {
     holders: (holders ?? (holder ? [holder] : [])).map(contenderOf),
     waiters: waiters.map(contenderOf),
     holding: Number(holding),
     waiting: Number(waiting),
   };
+}
+
+function contenderOf({ owner = "", weight = 0, limit = 0, label = "", ...rest }: Entry): Contender {
+  const [token, value] = [Number(rest.token), decodeValue(rest.value)];
+  return { owner, token, value, weight, limit, label, kind: KINDS.get(rest.kind) ?? "lock" };
 }
 
 /** A listing has all members, unlike a queue. */

@@ -1,14 +1,20 @@
 // Looks after a wait that lasts. It fails one for the caller's own lock, and warns once of any other,
-// so that two such lines in a log show a deadlock.
+// so that two such lines in a log show a deadlock. The holder that causes one gets a warning too.
 
 import type { Clock } from "./clock.js";
 import { InvalidArgument } from "./errors.js";
 import type { Hold } from "./hold.js";
-import type { Holder, Log, Terms, Wish } from "./messages.js";
+import {
+  type Blocking,
+  EXPLAIN_MS,
+  type Log,
+  type Obstacle,
+  type Terms,
+  type Wish,
+} from "./messages.js";
+import { labelled } from "./text.js";
 
 const LONG_MS = 30_000;
-/** The holder is read this long before the warning, which never waits for it. */
-const LEAD_MS = 2_000;
 /**
  * Node cannot show whether work awaits a request, or only starts it for later. Such work usually ends
  * soon, so a request for its own lock fails only after this time.
@@ -22,7 +28,10 @@ export interface Waiter {
   outer: Own[];
   /** Names its place in the source. */
   site(): string | undefined;
-  explain(): Promise<Holder | undefined>;
+  /** Asks for the obstacle. */
+  explain(): void;
+  /** The latest one that a member has named. */
+  obstacle(): Obstacle | undefined;
 }
 
 /** Returns a function to call when the wait is over. */
@@ -34,10 +43,9 @@ export function warnOfLongWait(
 ): () => void {
   // A wait that ends by then names the holder in its error.
   if (waitMs <= LONG_MS) return () => {};
-  let holder: Holder | undefined;
-  let cancel = clock.at(clock.now() + LONG_MS - LEAD_MS, async () => {
-    cancel = clock.at(clock.now() + LEAD_MS, () => log("waiting", describe(terms, holder, waiter)));
-    holder = await waiter.explain();
+  let cancel = clock.at(clock.now() + LONG_MS - EXPLAIN_MS, () => {
+    cancel = clock.at(clock.now() + EXPLAIN_MS, () => log("waiting", describe(terms, waiter)));
+    waiter.explain();
   });
   return () => cancel();
 }
@@ -67,15 +75,34 @@ function reentered({ claims }: Terms, outer: Own[]): string | undefined {
   })?.name;
 }
 
-function describe({ claims }: Terms, holder: Holder | undefined, { outer, site }: Waiter): string {
+function describe({ claims, label }: Terms, { outer, site, obstacle }: Waiter): string {
   const quoted = (all: { name: string }[]) => all.map((it) => `"${it.name}"`).join(", ");
+  const { name, holder } = obstacle() ?? {};
+  const subject = claims.length > 1 ? `"${name}"` : "it";
   const parts = [
-    `still waiting for lock ${quoted(claims)} after ${LONG_MS / 1000} s`,
-    holder ? `it is held by ${holder.owner} (token ${holder.token})` : "its holder is unknown",
+    `still waiting for lock ${quoted(claims)}${labelled(label)} after ${LONG_MS / 1000} s`,
+    holder
+      ? `${subject} is held by ${holder.owner}${labelled(holder.label)} (token ${holder.token})`
+      : "its holder is unknown",
   ];
   const own = outer.filter((it) => it.isWorking);
   if (own.length > 0) parts.push(`this caller holds ${quoted(own)}`);
   const place = site();
   if (place) parts.push(`it asked at ${place}`);
+  return parts.join("; ");
+}
+
+/** The warning for a hold with this label, which the code at `place` has taken. */
+export function describeBlocking(blocking: Blocking, label: string, place?: string): string {
+  const { name, heldMs, waitedMs, waiting, gaveUp, waiter } = blocking;
+  const seconds = (ms: number) => `${Math.floor(ms / 1000)} s`;
+  const parts = [
+    `"${name}"${labelled(label)} has kept others waiting for ${seconds(waitedMs)}`,
+    `it has been held for ${seconds(heldMs)}`,
+    `${waiting} still waiting, ${gaveUp} gave up`,
+  ];
+  const role = waiting > 0 ? "the first waiter is" : "the last waiter was";
+  if (waiter) parts.push(`${role} ${waiter.owner}${labelled(waiter.label)}`);
+  if (place) parts.push(`it was taken at ${place}`);
   return parts.join("; ");
 }

@@ -9,7 +9,7 @@ import type { Hold } from "./hold.js";
 import type { Terms } from "./messages.js";
 import type { CampaignOptions, ShardOptions } from "./options.js";
 import { anyOf, type Signal, Stop } from "./stop.js";
-import { expectWhole, termsOf } from "./terms.js";
+import { expectWhole, labelOf, termsOf } from "./terms.js";
 import { type Ending, resultOf, run } from "./work.js";
 
 /** After a refusal, after an outage, and before the work of a shard that has returned runs again. */
@@ -22,10 +22,10 @@ const MAX_CAUSES = 16;
 export async function lead<T>(
   engine: Engine,
   name: string,
-  { value, signal }: CampaignOptions,
+  { value, label, signal }: CampaignOptions,
   work: Work<Hold, T>,
 ): Promise<T> {
-  const terms = termsOf([{ name }], { value }, "leader");
+  const terms = termsOf([{ name }], { value, label }, "leader");
   for (;;) {
     const hold = await campaign(engine, terms, signal);
     hold.asked.then(({ by }) => hold.stop(new LockLost(`${by} has asked for ${name}`)));
@@ -43,6 +43,7 @@ export async function share(
   work: Work<Hold, unknown>,
 ): Promise<never> {
   expectWhole("count", options.count, MAX_SHARDS);
+  const label = labelOf(options);
   const membership = new Membership(engine, group, options, options.count);
   const { ended } = membership;
   const failures = new Set<unknown>();
@@ -54,7 +55,7 @@ export async function share(
     await earlier;
     const [stop, forget] = anyOf(moved, ended);
     try {
-      const terms = termsOf(`${group}/shard-${number}`, {}, "shard");
+      const terms = termsOf(`${group}/shard-${number}`, { label }, "shard");
       await serveShard(engine, { ...terms, membership: membership.id }, number, stop, work);
     } catch (error) {
       const wasStopped = [stop, engine.draining].some((it) => it.aborted && error === it.reason);

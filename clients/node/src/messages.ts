@@ -9,6 +9,8 @@ export type EventName =
   | "disconnected"
   | "connected"
   | "waiting"
+  | "blocking"
+  | "hook"
   | "refused"
   | "crashed"
   | "unrecorded"
@@ -45,6 +47,31 @@ export interface Leader {
 export interface Holder {
   owner: string;
   token: number;
+  /** The label of its request, which is empty without one. */
+  label: string;
+}
+
+/** What keeps a request waiting. */
+export interface Obstacle {
+  /** The first of its names that is not free. */
+  name: string;
+  /** It is absent if the user may no longer read the lock. */
+  holder?: Holder;
+}
+
+/** What a request is for. Read locks, semaphores, shards and members of groups count as locks. */
+export type Kind = "lock" | "election" | "once";
+
+/** A hold has kept others waiting for long. */
+export interface Blocking {
+  name: string;
+  heldMs: number;
+  waitedMs: number;
+  /** The numbers of present waiters, and of those that have given up. */
+  waiting: number;
+  gaveUp: number;
+  /** The first present waiter, or else the last one that has given up. */
+  waiter?: Holder;
 }
 
 /** A hold's part of one lock or semaphore. `slot` and `floor` are as in the guard. */
@@ -82,11 +109,20 @@ export interface Terms {
   claims: [Claim, ...Claim[]];
   /** Only the work of a `lock` is a job, which a drain lets finish. */
   role: "lock" | "leader" | "shard" | "member";
+  label: string;
   /** 0 attempts are unlimited, and a retention of 0 keeps the record. */
   once?: { id: string; attempts: number; retentionSeconds: number };
   /** For a shard: the id of its `join`. */
   membership?: number;
 }
+
+export function kindOf({ role, once }: Terms): Kind {
+  if (once) return "once";
+  return role === "leader" ? "election" : "lock";
+}
+
+/** A wait asks for its obstacle this long before that is needed, and never waits for the answer. */
+export const EXPLAIN_MS = 500;
 
 export interface Wish {
   /** Names the hold in all later messages. */
@@ -95,6 +131,16 @@ export interface Wish {
   waitMs: number;
   /** Within that time, `once` outlasts a store that is full for so long. Default 0. */
   fullStoreMs?: number;
+  /** The obstacle is needed however the wait ends. */
+  explains?: boolean;
+}
+
+/** `once` has no work to do. */
+export interface Skip {
+  /** The attempt that has succeeded before. */
+  done: number;
+  /** The token of the hold, now released, under which that was found. */
+  token?: number;
 }
 
 export interface Grant {
@@ -148,16 +194,17 @@ export interface Service {
   keep(): Promise<void>;
   /** Replaces the endpoints and the login. */
   configure(settings: Settings): Promise<void>;
-  /** `done` is the attempt of `once` that has succeeded before. */
-  acquire(wish: Wish): Promise<Grant | { done: number }>;
+  /** Looks for a success of `once`, without its lock. */
+  findSuccess(wish: Wish): Promise<Skip | undefined>;
+  acquire(wish: Wish): Promise<Grant | Required<Skip>>;
   /** Stays in a group, through all losses, until it is cancelled. */
   join(id: number, terms: Terms): Promise<void>;
   /** Waits for the next update. After a failure it may be called again. */
   next(subscription: Subscription): Promise<News>;
   /** Ends the wait, the membership or the subscription with this number, unless that is over. */
   cancel(id: number): Promise<void>;
-  /** Reads who holds the lock for which `hold` waits. */
-  explain(hold: number): Promise<Holder | undefined>;
+  /** Asks what `hold` waits for. An answer arrives as a notice. */
+  explain(hold: number): Promise<void>;
   relax(hold: number, claim: Claim): Promise<void>;
   /** Records the result of `once` within `offerMs`, and releases unless `keepsLock` is set. */
   record(hold: number, outcome: Outcome, offerMs: number): Promise<void>;
@@ -198,6 +245,8 @@ export type Notice =
   | { kind: "event"; event: EventName; text: string }
   | { kind: "ended"; hold: number }
   | { kind: "asked"; hold: number; ask: Ask }
+  | { kind: "obstacle"; hold: number; obstacle: Obstacle }
+  | { kind: "blocking"; hold: number; blocking: Blocking }
   | { kind: "session"; state: SessionState };
 
 export type Report =

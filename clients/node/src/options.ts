@@ -21,6 +21,11 @@ export interface LockOptions extends CallOptions {
   waitMs?: number;
   /** What observers see of the holder. */
   value?: Value;
+  /**
+   * Names this request, such as a trace id or an order, in at most 256 bytes. Waiters and operators
+   * see it beside the owner, as can every user who may read the lock. `onLock` can also set it.
+   */
+  label?: string;
 }
 
 /** One of several locks. What it leaves open comes from the options of the call. */
@@ -37,11 +42,15 @@ export type Names = string | readonly (string | Want)[];
 export interface LeadOptions extends CallOptions {
   /** What others see of the leader, such as its address. */
   value?: string;
+  /** As in `LockOptions`. */
+  label?: string;
 }
 
 export interface CampaignOptions extends CallOptions {
   /** What others see of the leader, such as its address. */
   value?: Value;
+  /** As in `LockOptions`. */
+  label?: string;
 }
 
 export interface GroupOptions extends CallOptions {
@@ -52,6 +61,8 @@ export interface GroupOptions extends CallOptions {
 export interface ShardOptions extends GroupOptions {
   /** The number of shards, up to 9,999. All members must pass the same. */
   count: number;
+  /** The label of each shard's lock, as in `LockOptions`. */
+  label?: string;
 }
 
 export interface ViewOptions extends CallOptions {
@@ -73,6 +84,8 @@ export interface OnceOptions extends CallOptions {
   retentionMs?: number;
   /** After a failure, the call keeps the lock this long, and queues again. */
   retryPauseMs?: number;
+  /** As in `LockOptions`. */
+  label?: string;
 }
 
 export interface CloseOptions {

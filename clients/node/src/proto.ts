@@ -19,6 +19,8 @@ export interface Entry {
   value?: string;
   weight?: number;
   limit?: number;
+  label?: string;
+  kind?: string;
 }
 
 export interface Lock {
@@ -29,7 +31,7 @@ export interface Lock {
   waiting?: string;
 }
 
-export interface Obstacle {
+export interface BusyName {
   id?: string;
   name?: string;
   holder?: Entry;
@@ -48,15 +50,27 @@ export interface Granted {
   id: string;
   token: string;
   places?: HeldName[];
+  obstacle?: BusyName;
+}
+
+export interface BlockedName {
+  id: string;
+  name?: string;
+  waited_ms?: string;
+  waiting?: string;
+  gave_up?: string;
+  waiter?: Entry;
 }
 
 /** A heartbeat has none of these. */
 export interface SessionResponse {
   attached?: { lease?: string; ttl_seconds?: string };
   renewed?: { ping_id?: string };
-  queued?: { id: string };
+  queued?: { id: string; obstacle?: BusyName };
   granted?: Granted;
-  busy?: Obstacle;
+  busy?: BusyName;
+  explained?: BusyName;
+  blocking?: BlockedName;
   refused?: { id?: string; command?: string; reason?: string; message?: string };
   relaxed?: { id: string };
   asked?: { id: string; by?: string; reason?: string };

@@ -4,6 +4,7 @@ import { hostname } from "node:os";
 import { resolve } from "node:path";
 import { allowsPartialChains, listAuthorities } from "./authorities.js";
 import { InvalidArgument } from "./errors.js";
+import type { LockEvent } from "./hook.js";
 import type { EventName } from "./messages.js";
 import { describeNumber, hasKnownSecret, isPath } from "./secrets.js";
 
@@ -36,6 +37,12 @@ export interface Options {
   listedOrder?: boolean;
   /** Receives losses and warnings. By default they go to `process.emitWarning`. */
   onEvent?: (event: EventName, text: string) => void;
+  /**
+   * Receives each request, wait and hold, also of `once`, leaders and shards, for traces and metrics. It
+   * runs in the caller's async context, and is not awaited. If it throws, rejects or sets a wrong label,
+   * the request continues, and `onEvent` receives `hook`. It cannot delay a renewal.
+   */
+  onLock?: (event: LockEvent) => unknown;
   /** Also reports each grant, each release, and each change of the session's member. */
   verbose?: boolean;
 }
@@ -103,6 +110,8 @@ export function resolveSettings(options: Options, variables: Variables): Setting
   const graceRule = `graceMs must be from 0 to half of the TTL of ${ttlMs} ms`;
   expect(isGrace, `${graceRule}, not ${describeNumber(graceMs)}`);
   expect(Buffer.byteLength(owner) <= MAX_OWNER_BYTES, `owner exceeds ${MAX_OWNER_BYTES} bytes`);
+  const { onLock } = options;
+  expect(onLock === undefined || typeof onLock === "function", "onLock must be a function");
   const keepsOrder = options.listedOrder ?? isListed(variables);
   const trustsProcess = !cacert && endpoints.some((it) => it.startsWith("https:"));
   return {

@@ -10,7 +10,8 @@ export const DEFAULT_ATTEMPTS = 3;
 const MAX_NAMES = 16;
 /** A request that the member cannot read would end the stream that all holds share. */
 const MAX_REQUEST_BYTES = 1 << 20;
-/** With this value, waiters count as standbys and raise no alert. */
+const MAX_LABEL_BYTES = 256;
+/** Before cluster version 7, only this value makes its waiters standbys, which raise no alert. */
 const ONCE_VALUE = "holdfast:once";
 
 export function termsOf(names: Names, options: LockOptions, role: Terms["role"] = "lock"): Terms {
@@ -31,7 +32,22 @@ export function termsOf(names: Names, options: LockOptions, role: Terms["role"] 
     Buffer.byteLength(it.name) + Buffer.byteLength(it.value ?? "", "base64");
   const bytes = claims.reduce((sum, it) => sum + sizeOf(it), 0);
   expect(bytes <= MAX_REQUEST_BYTES, "the names and values of a request must not exceed 1 MiB");
-  return { claims: [first, ...rest], role };
+  return { claims: [first, ...rest], role, label: labelOf(options) };
+}
+
+export function labelOf({ label = "" }: { label?: string }): string {
+  if (label === "") return label;
+  // A member would refuse half a surrogate pair, and with it all commands of the same Send.
+  expect(
+    typeof label === "string" && !/\p{Cs}/u.test(label),
+    "the label must be a well-formed string",
+  );
+  const bytes = Buffer.byteLength(label);
+  expect(
+    bytes <= MAX_LABEL_BYTES,
+    `the label must have at most ${MAX_LABEL_BYTES} bytes, not ${bytes}`,
+  );
+  return label;
 }
 
 export function claimOf({ name, mode = "exclusive", limit, weight = 1, value }: Want): Claim {
@@ -54,7 +70,7 @@ export function onceTermsOf(name: string, id: string, options: OnceOptions): Ter
   expect(isCount, `${rule}, not ${describeNumber(attempts)}`);
   const retentionSeconds = Math.ceil((duration("retentionMs", options.retentionMs) ?? 0) / 1000);
   const once = { id, attempts: attempts > SHARED ? 0 : attempts, retentionSeconds };
-  return { ...termsOf([{ name }], { value: ONCE_VALUE }), once };
+  return { ...termsOf([{ name }], { value: ONCE_VALUE, label: options.label }), once };
 }
 
 export function expectWhole(name: string, value: number, most: number): void {

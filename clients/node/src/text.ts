@@ -12,6 +12,11 @@ export function escaped(text: string): string {
   return text.replace(UNPRINTABLE, (it) => SHORT[it] ?? long(it));
 }
 
+/** What follows a name or an owner in a message. It is empty without a label. */
+export function labelled(label: string): string {
+  return label && ` (label ${JSON.stringify(label)})`;
+}
+
 const ESCAPE = 0xdc00;
 const ESCAPED_BYTE = /([\udc80-\udcff])/u;
 const MAX_CHARACTER_BYTES = 4;

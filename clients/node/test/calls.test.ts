@@ -1,16 +1,78 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { pauseUntil } from "../src/clock.js";
-import { json, NO_LEADER, NO_SPACE, onceOf, problem, silence, TTL_MS, World } from "./world.js";
+import {
+  json,
+  NO_LEADER,
+  NO_SPACE,
+  onceOf,
+  problem,
+  RIVAL,
+  silence,
+  TTL_MS,
+  World,
+} from "./world.js";
 
 const OVERLOADED = problem(8, "TOO_MANY_REQUESTS");
 
-test("a wait that runs out names the holder, and leaves the queue", async () => {
+test("a wait of any length names the holder with one question, and leaves the queue", async () => {
+  for (const [waitMs, isInEnter] of [
+    [1, true],
+    [999, true],
+    [1_000, false],
+    [25_000, false],
+  ] as const) {
+    const world = await World.connected();
+    world.busy.add("a");
+    const failure = { code: "busy", holder: RIVAL, message: /rival \(label "order 7"\) holds it/ };
+    await assert.rejects(world.during(waitMs, world.acquire("a", waitMs).granted), failure);
+    const commands = world.received("enter", "explain", "leave");
+    assert.deepEqual(
+      commands.map((it) => it.verb),
+      isInEnter ? ["enter", "leave"] : ["enter", "explain", "leave"],
+    );
+    assert.equal(commands[0]?.body.explain ?? false, isInEnter);
+  }
+});
+
+test("a wait that is queued only after its end still names the holder", async () => {
   const world = await World.connected();
   world.busy.add("a");
-  const failure = { code: "busy", holder: { owner: "rival", token: 1 } };
-  await assert.rejects(world.during(25_000, world.acquire("a", 25_000).granted), failure);
-  assert.equal(world.received("leave").length, 1);
+  world.script = ({ verb, at }) =>
+    verb === "enter" ? pauseUntil(world.clock, at + 1_200).then(() => undefined) : undefined;
+  await assert.rejects(world.during(1_200, world.acquire("a", 1_000).granted), { holder: RIVAL });
+});
+
+test("a question that has ended with its stream is repeated on the next", async () => {
+  const world = await World.connected();
+  world.busy.add("a");
+  world.script = ({ verb }) =>
+    verb === "explain" && world.received(verb).length === 1 ? NO_LEADER : undefined;
+  await assert.rejects(world.during(25_000, world.acquire("a", 25_000).granted), { holder: RIVAL });
+});
+
+test("only the first report that a hold blocks others is passed on", async () => {
+  const world = await World.connected();
+  const { hold } = await world.hold();
+  await world.clock.advance(12_000);
+  const waiter = { ...RIVAL, token: "1" };
+  const report = {
+    blocking: { id: "1", name: btoa("a"), waited_ms: "11000", gave_up: "2", waiter },
+  };
+  world.stream.respond(report, report, { blocking: { id: "2" } });
+  await world.clock.advance(0);
+  const blocking = {
+    name: "a",
+    heldMs: 12_000,
+    waitedMs: 11_000,
+    waiting: 0,
+    gaveUp: 2,
+    waiter: RIVAL,
+  };
+  assert.deepEqual(
+    world.notices.filter((it) => it.kind === "blocking"),
+    [{ kind: "blocking", hold, blocking }],
+  );
 });
 
 test("a cancelled wait leaves the queue, also through an outage, which delays it only briefly", async () => {

@@ -11,8 +11,10 @@ import {
   type Attempt,
   type Client,
   createClient,
+  type Holder,
   HoldfastError,
   type Holding,
+  type LockEvent,
   type Shard,
   type Snapshot,
   type Values,
@@ -34,6 +36,8 @@ interface Command {
   quiet?: boolean;
   run: string;
   detail?: string;
+  label?: string;
+  hook?: { label?: string; fail?: boolean };
   owner: string;
   member: string;
   count: number;
@@ -84,6 +88,22 @@ const now = () => Number(process.hrtime.bigint()) / 1e9 + SUSPENDED_SECONDS;
 
 function emit(id: string, event: string, fields: object = {}): void {
   process.stdout.write(`${JSON.stringify({ id, event, at: now(), ...fields })}\n`);
+}
+
+function hookOf({ label, fail }: NonNullable<Command["hook"]>): (event: LockEvent) => void {
+  return (event) => {
+    const { phase, names, kind, outcome = null, token = null, obstacle } = event;
+    if (phase === "requested" && label) event.label ||= label;
+    const fields = {
+      ...{ phase, names, kind, label: event.label, outcome, token },
+      ...{ waited: event.waitedMs / 1000, held: event.heldMs / 1000 },
+      obstacle: obstacle ? { name: obstacle.name, ...obstacle.holder } : null,
+    };
+    // The work's `stopped` is printed as late, and must come first.
+    if (phase === "held") process.nextTick(emit, "hook", "hook", fields);
+    else emit("hook", "hook", fields);
+    if (fail) throw new Error("the hook has failed");
+  };
 }
 
 class Call {
@@ -138,8 +158,9 @@ class Call {
     } catch (error) {
       const isCancelled = error === this.cancellation.signal.reason;
       const code = error instanceof HoldfastError && error.code !== "refused" && error.code;
-      const { message, holder } = error as Error & { holder?: object };
-      emit(id, "done", { error: isCancelled ? "cancelled" : code || "other", message, holder });
+      const { message, holder } = error as Error & { holder?: Holder };
+      const details = { message, holder, holder_label: holder?.label ?? null };
+      emit(id, "done", { error: isCancelled ? "cancelled" : code || "other", ...details });
     }
   }
 
@@ -166,9 +187,9 @@ class Call {
   }
 
   async #perform(command: Command): Promise<unknown> {
-    const { name, key, member, count } = command;
+    const { name, key, member, count, label } = command;
     const value = command.hex && command.value ? Buffer.from(command.value, "hex") : command.value;
-    const options = { signal: this.cancellation.signal, waitMs: ms(command.wait) };
+    const options = { signal: this.cancellation.signal, waitMs: ms(command.wait), label };
     const guard = calls.get(command.hold ?? "")?.guard as Holding;
     const keys = command.hold ? guard : client;
     switch (command.do) {
@@ -180,6 +201,7 @@ class Call {
           watchdogMs: ms(command.watchdog),
           timeoutMs: ms(command.timeout ?? TIMEOUT_SECONDS),
           onEvent: (event, text) => emit("log", event, { text }),
+          onLock: command.hook && hookOf(command.hook),
           verbose: true,
         });
         return {};
@@ -187,7 +209,7 @@ class Call {
         const wants = command.wants.map(({ kind, ...want }) =>
           kind === "read" ? ({ ...want, mode: "shared" } as const) : want,
         );
-        return client.lock(wants, options, this.work);
+        return client.lock(wants, { ...options, value }, this.work);
       }
       case "once": {
         const attempts = command.unlimited ? Infinity : command.attempts;

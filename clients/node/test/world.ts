@@ -26,6 +26,8 @@ export const TTL_MS = 30_000;
 /** From the sending of a renewal until the work must stop: 95 % of the TTL, less the grace. */
 export const VALID_MS = 22_500;
 
+export const RIVAL = { owner: "rival", token: 1, label: "order 7" };
+
 export class TestClock implements Clock {
   /** Setting it wakes no timer, as in a blocked event loop. */
   time = 1_000_000;
@@ -304,12 +306,10 @@ export class World {
       channel,
       offset = 0,
       commands = [],
-      explain = [],
     } = request.body as {
       channel: string;
       offset?: number;
       commands?: Command[];
-      explain?: number[];
     };
     const stream = this.#channels[Number(channel)];
     if (stream !== this.stream || stream.isClosed) return problem(9, "SUPERSEDED");
@@ -318,18 +318,18 @@ export class World {
       const [verb, body] = Object.entries(command)[0] as [string, Received["body"]];
       void this.#perform(stream, command, { ...request, member: stream.member, verb, body });
     }
-    const holder = { owner: "rival", token: "1" };
-    return json(200, { obstacles: explain.map((id) => ({ id: `${id}`, holder })) });
+    return json(200, {});
   }
 
   async #perform(
     stream: Stream,
-    { enter, leave, ping }: Command,
+    { enter, explain, leave, ping }: Command,
     request: Received,
   ): Promise<void> {
     this.#received.push(request);
     const refusal = await this.script(request);
     const id = `${request.body.id}`;
+    const obstacle = { id, holder: { ...RIVAL, token: `${RIVAL.token}` } };
     if (refusal && enter && refusal.body.reason === "NO_SPACE") {
       stream.respond({ refused: { id, command: "ENTER", ...refusal.body } });
     } else if (refusal) stream.write({ error: refusal.body });
@@ -339,10 +339,11 @@ export class World {
       const response = isBusy
         ? { queued: { id } }
         : { granted: { id, token: `${enter.id + 4}`, places } };
-      if (isBusy && enter.only_if_free) return stream.respond({ busy: { id } });
+      if (isBusy && enter.only_if_free) return stream.respond({ busy: obstacle });
       this.#entries.set(enter.id, response);
-      stream.respond(response);
-    } else if (leave) {
+      stream.respond(isBusy && enter.explain ? { queued: { id, obstacle } } : response);
+    } else if (explain) stream.respond({ explained: obstacle });
+    else if (leave) {
       this.#entries.delete(leave.id);
       stream.respond({ left: { id } });
     } else stream.respond(ping ? { renewed: { ping_id: id } } : { closed: {} });

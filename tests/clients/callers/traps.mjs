@@ -42,9 +42,19 @@ const works = {
   idle() {},
   // Its event loop is blocked before its first term.
   candidate() {},
+  // Its hook blocks the event loop before the work.
+  hook: ({ signal }) => signal.throwIfAborted(),
 };
 
+/** @type {(event: import("holdfast-client").LockEvent) => void} */
+function blockAfterGrant({ outcome, token }) {
+  if (outcome !== "granted") return;
+  print("granted", { token });
+  while (!isFinished()) block(20);
+}
+
 const hf = await connect({
+  onLock: mode === "hook" ? blockAfterGrant : undefined,
   ttlMs,
   timeoutMs: 20_000,
   watchdogMs: mode === "stuck" ? 1000 : undefined,

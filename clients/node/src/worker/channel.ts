@@ -1,30 +1,30 @@
 // One stream of a session over HTTP. Responses arrive as the lines of a Listen, and commands leave in
 // Sends, which the member puts in order by their offsets. So a Send can be repeated after any doubt.
 
-import { type Deferred, deferred, pauseUntil } from "../clock.js";
+import { pauseUntil } from "../clock.js";
 import { InvalidArgument } from "../errors.js";
-import type { Obstacle, SessionResponse } from "../proto.js";
+import type { SessionResponse } from "../proto.js";
 import { anyOf, onAbort, Stop } from "../stop.js";
 import type { Caller } from "./caller.js";
 import { type Link, linkOf, type Network } from "./lane.js";
 import { CHECK_MS, callPause } from "./timing.js";
-import {
-  type Lines,
-  type Request,
-  readLine,
-  type Setback,
-  TOO_LARGE,
-  type Verdict,
-} from "./wire.js";
+import { type Lines, readLine, type Setback, TOO_LARGE, type Verdict } from "./wire.js";
 
 /** The limits of one Send. A larger command goes alone. */
 const MAX_COMMANDS = 1024;
 const MAX_BYTES = 64 << 10;
 const MAX_COPIES = 4;
-const EXPLAIN_MS = 2_000;
 
 export interface Command {
-  enter?: { id: number; wants: object[]; only_if_free: boolean };
+  enter?: {
+    id: number;
+    wants: object[];
+    only_if_free: boolean;
+    kind: string;
+    label?: string;
+    explain?: boolean;
+  };
+  explain?: { id: number };
   leave?: { id: number };
   relax?: object;
   ping?: { id: number };
@@ -40,9 +40,7 @@ export class Channel {
   /** The commands that no Send has confirmed, and how many came before them. */
   readonly #unconfirmed: Command[] = [];
   #offset = 0;
-  readonly #questions = new Map<number, Deferred<Obstacle | undefined>>();
   #isSending = false;
-  #isAsking = false;
   /** For Sends. It replaces a connection that takes no further request, as after a GOAWAY. */
   #way: Link;
 
@@ -56,8 +54,6 @@ export class Channel {
     onAbort(this.over, () => {
       lines.close();
       if (this.#way !== link) this.#way.connection.retire();
-      for (const question of this.#questions.values()) question.resolve(undefined);
-      this.#questions.clear();
     });
   }
 
@@ -72,14 +68,6 @@ export class Channel {
   send(command: Command): void {
     this.#unconfirmed.push(command);
     void this.#flush();
-  }
-
-  /** Reads what the request `id` waits for. The questions that gather meanwhile share the next read. */
-  explain(id: number): Promise<Obstacle | undefined> {
-    const question = this.#questions.get(id) ?? deferred();
-    this.#questions.set(id, question);
-    void this.#ask();
-    return question.promise;
   }
 
   /** Returns whether the member of this channel has a quorum. Through a proxy nothing else shows that. */
@@ -103,32 +91,6 @@ export class Channel {
     this.#isSending = false;
   }
 
-  /** An answer serves only errors and warnings, so it gets one short attempt. */
-  async #ask(): Promise<void> {
-    const { clock } = this.network;
-    if (this.#isAsking) return;
-    this.#isAsking = true;
-    while (this.#questions.size > 0) {
-      const explain = [...this.#questions.keys()].slice(0, MAX_COMMANDS);
-      const [stop, forget] = anyOf(this.over);
-      const cancelTimer = clock.at(clock.now() + EXPLAIN_MS, () => stop.abort());
-      const verdict = await this.caller.exchange(this.openWay(), this.#request({ explain }), stop);
-      cancelTimer();
-      forget();
-      const obstacles = ((verdict.kind === "answer" && verdict.body.obstacles) || []) as Obstacle[];
-      for (const it of obstacles) this.#questions.get(Number(it.id))?.resolve(it);
-      for (const id of explain) {
-        this.#questions.get(id)?.resolve(undefined);
-        this.#questions.delete(id);
-      }
-    }
-    this.#isAsking = false;
-  }
-
-  #request(fields: object): Request {
-    return { path: "/holdfast.v1.Channels/Send", body: { channel: this.#id, ...fields } };
-  }
-
   #nextBatch(): Command[] {
     const batch: Command[] = [];
     let bytes = 0;
@@ -147,7 +109,7 @@ export class Channel {
    */
   async #post(fields: object, signal: Stop): Promise<Verdict | undefined> {
     const { clock } = this.network;
-    const request = this.#request(fields);
+    const request = { path: "/holdfast.v1.Channels/Send", body: { channel: this.#id, ...fields } };
     const [over, forget] = anyOf(signal, this.over);
     const began = clock.now();
     let result: Verdict | undefined;

@@ -11,7 +11,7 @@ import {
   PermissionDenied,
   Unavailable,
 } from "../errors.js";
-import type { Grant, Outcome, Terms, Wish } from "../messages.js";
+import type { Grant, Outcome, Skip, Terms, Wish } from "../messages.js";
 import { anyOf, onAbort, Stop } from "../stop.js";
 import { encodeKey, encodeValue } from "../text.js";
 import type { Locks, Tools } from "./locks.js";
@@ -53,12 +53,24 @@ export class Jobs {
     private readonly locks: Locks,
   ) {}
 
+  async findSuccess({ terms, waitMs }: Wish, signal: Stop): Promise<Skip | undefined> {
+    const { caller, clock, settings } = this.tools;
+    const request = () => ({ path: "/holdfast.v1.Jobs/Begin", body: fieldsOf(terms) });
+    const endAt = clock.now() + waitMs + settings.timeoutMs;
+    try {
+      const { verdict, attempt = 0 }: Begun = (await caller.call({ request, endAt, signal })).body;
+      return verdict === "DONE" ? { done: attempt } : undefined;
+    } catch (error) {
+      // The queue refuses that too, and names the missing right or waits for space.
+      if (error instanceof PermissionDenied || error instanceof Passing) return undefined;
+      throw error;
+    }
+  }
+
   /** Returns a hold whose start is recorded, or the attempt that has succeeded before. */
-  async start(wish: Wish, signal: Stop): Promise<Grant | { done: number }> {
-    const { clock, settings } = this.tools;
+  async start(wish: Wish, signal: Stop): Promise<Grant | Required<Skip>> {
+    const { clock } = this.tools;
     const waitUntil = clock.now() + wish.waitMs;
-    const found = await this.#findSuccess(wish.terms, waitUntil + settings.timeoutMs, signal);
-    if (found?.verdict === "DONE") return { done: found.attempt ?? 0 };
     const turn: Turn = { wish, waitUntil, signal, unused: [] };
     for (;;) {
       try {
@@ -124,17 +136,6 @@ export class Jobs {
     this.#closing.abort();
   }
 
-  async #findSuccess(terms: Terms, endAt: number, signal: Stop): Promise<Begun | undefined> {
-    const request = () => ({ path: "/holdfast.v1.Jobs/Begin", body: fieldsOf(terms) });
-    try {
-      return (await this.tools.caller.call({ request, endAt, signal })).body;
-    } catch (error) {
-      // The queue refuses that too, and names the missing right or waits for space.
-      if (error instanceof PermissionDenied || error instanceof Passing) return undefined;
-      throw error;
-    }
-  }
-
   /** Pauses after a refusal that an operator can cure, or throws it at the limit. */
   async #outlast(error: Passing, turn: Turn): Promise<void> {
     const { clock, log, settings } = this.tools;
@@ -148,14 +149,14 @@ export class Jobs {
     await pauseUntil(clock, Math.min(retryAt, givesUpAt), signal);
   }
 
-  async #takeTurn(turn: Turn): Promise<Grant | { done: number }> {
+  async #takeTurn(turn: Turn): Promise<Grant | Required<Skip>> {
     const { wish, waitUntil, unused, signal } = turn;
     const ticket = await this.locks.take(wish, waitUntil, signal);
     try {
       const { verdict, attempt = 0, message = "" } = await this.#begin(ticket, turn);
       if (verdict !== "WORK") {
         await this.locks.release(ticket);
-        if (verdict === "DONE") return { done: attempt };
+        if (verdict === "DONE") return { done: attempt, token: ticket.token };
         throw new Exhausted(message);
       }
       if (message) this.tools.log("crashed", message);

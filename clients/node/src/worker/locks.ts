@@ -3,19 +3,25 @@
 import { type Clock, isDoneBy } from "../clock.js";
 import { LockLost, Unavailable } from "../errors.js";
 import { Cause } from "../lease.js";
-import type { Claim, Grant, Holder, Log, Parting, Wish } from "../messages.js";
-import type { Obstacle } from "../proto.js";
+import {
+  type Claim,
+  EXPLAIN_MS,
+  type Grant,
+  type Log,
+  type Parting,
+  type Wish,
+} from "../messages.js";
 import type { Settings } from "../settings.js";
 import type { Stop } from "../stop.js";
 import { decodeKey } from "../text.js";
 import type { Caller } from "./caller.js";
 import { Losses } from "./losses.js";
-import { busyError, holderOf, type Requests, Ticket } from "./requests.js";
+import { busyError, type Requests, Ticket } from "./requests.js";
 
 /** A failover takes less. An outage delays a release or the end of a wait by no more than this. */
 export const FAILOVER_MS = 3_000;
-/** The holder is read this long before a wait ends, but not in its first half. */
-const LEAD_MS = 1_000;
+/** A shorter wait asks for its obstacle in its Enter, because an Explain could come too late. */
+const SHORT_WAIT_MS = 1_000;
 
 export interface Tools {
   settings: Settings;
@@ -39,24 +45,21 @@ export class Locks {
   }
 
   /** Returns a granted ticket. After any failure, the request leaves its queues. */
-  async take({ hold, terms, waitMs }: Wish, waitUntil: number, signal: Stop): Promise<Ticket> {
+  async take(wish: Wish, waitUntil: number, signal: Stop): Promise<Ticket> {
+    const { hold, terms, waitMs, explains } = wish;
     const { clock, requests, settings } = this.#tools;
     const { session } = requests;
     const ticket = new Ticket(hold, terms, waitMs === 0, clock);
+    const isShort = waitMs < SHORT_WAIT_MS;
+    ticket.explains = explains || (isShort && !ticket.isTry);
     this.#tickets.set(hold, ticket);
     requests.enter(ticket);
     const isAnswered = () => ticket.token > 0 || ticket.error !== undefined;
     const limit = (time: number) => (time < Infinity ? time : undefined);
-    let obstacle: Obstacle | undefined;
-    const explain = async () => {
-      obstacle = (await this.#explain(ticket)) ?? obstacle;
-    };
-    await ticket.changes.until(
-      isAnswered,
-      limit(waitUntil - Math.min(LEAD_MS, waitMs / 2)),
-      signal,
-    );
-    if (!signal.aborted) void explain();
+    if (!isShort) {
+      await ticket.changes.until(isAnswered, limit(waitUntil - EXPLAIN_MS), signal);
+      if (!isAnswered() && !signal.aborted) requests.explain(ticket);
+    }
     await ticket.changes.until(isAnswered, limit(waitUntil), signal);
     // Only the cluster can say that a lock is busy, so a failover may prolong the wait.
     const isBusy = () => ticket.isQueued && !session.trouble;
@@ -69,13 +72,11 @@ export class Locks {
       return ticket;
     }
     const wasBusy = !signal.aborted && isBusy();
-    // After a short wait, the answer may still come before that to the Leave.
-    if (wasBusy && !obstacle) void explain();
     const leaving = this.leave(ticket);
     // A process often exits after a cancellation, and the worker ends with it.
     if (wasBusy || signal.aborted) await this.#briefly(leaving);
     signal.throwIfAborted();
-    throw ticket.error ?? (wasBusy ? busyError(ticket, obstacle) : session.timeoutError());
+    throw ticket.error ?? (wasBusy ? busyError(ticket) : session.timeoutError());
   }
 
   /** Passes a granted ticket to the application, whose work begins. */
@@ -92,9 +93,9 @@ export class Locks {
     return { token, places, attempt, asked, memory: lease.memory };
   }
 
-  async explain(hold: number): Promise<Holder | undefined> {
+  explain(hold: number): void {
     const ticket = this.#tickets.get(hold);
-    return ticket && holderOf(await this.#explain(ticket));
+    if (ticket) this.#tools.requests.explain(ticket);
   }
 
   /** The hold with this number, unless the application has released it. */
@@ -151,10 +152,6 @@ export class Locks {
     // `once` uses its number again when it queues again.
     const isLatest = this.#tickets.get(ticket.hold) === ticket;
     if (isLatest && !this.#working.has(ticket)) this.#tickets.delete(ticket.hold);
-  }
-
-  async #explain({ id, isQueued }: Ticket): Promise<Obstacle | undefined> {
-    return isQueued ? this.#tools.requests.session.channel?.explain(id) : undefined;
   }
 
   #briefly(leaving: Promise<unknown>): Promise<boolean> {

@@ -7,9 +7,18 @@ import { Changes } from "../changes.js";
 import type { Clock } from "../clock.js";
 import { Busy, type HoldfastError, LockLost, PermissionDenied } from "../errors.js";
 import { Cause, Lease } from "../lease.js";
-import type { Ask, Claim, Holder, Notice, Terms } from "../messages.js";
-import type { Granted, HeldName, Obstacle, SessionResponse } from "../proto.js";
-import { decodeKey, encodeKey } from "../text.js";
+import {
+  type Ask,
+  type Claim,
+  type Holder,
+  type Kind,
+  kindOf,
+  type Notice,
+  type Obstacle,
+  type Terms,
+} from "../messages.js";
+import type { BlockedName, BusyName, Entry, Granted, HeldName, SessionResponse } from "../proto.js";
+import { decodeKey, encodeKey, labelled } from "../text.js";
 import type { Caller } from "./caller.js";
 import type { Network } from "./lane.js";
 import { Session, type Tenant } from "./session.js";
@@ -26,6 +35,12 @@ const DOUBTS = [
   ...["SESSION_ENDED", "SUPERSEDED", "NO_LEADER", "STOPPING", "OUTCOME_UNKNOWN"],
   "UNAUTHENTICATED",
 ];
+
+const KINDS: Record<Kind, string> = {
+  lock: "KIND_LOCK",
+  election: "KIND_ELECTION",
+  once: "KIND_ONCE",
+};
 
 /** An operator has removed a waiter, so not even `once` queues again. */
 export class Dismissed extends LockLost {}
@@ -46,12 +61,20 @@ export class Ticket {
   id = 0;
   /** Whether the present stream has said that it waits. */
   isQueued = false;
+  /** Whether its Enter asks for the obstacle, and whether an Explain must do so once it is queued. */
+  explains = false;
+  needsExplain = false;
+  /** The latest one that a member has named. */
+  obstacle?: Obstacle;
   asked?: Ask;
   /** Why its wait has failed. */
   error?: HoldfastError;
   /** It is 0 until the grant. */
   token = 0;
   held: HeldName[] = [];
+  grantedAt = 0;
+  /** Each stream and leader may report that it blocks others, and only the first counts. */
+  hasBlocked = false;
   /** The lease and the cluster of its grant. */
   session = "";
   cluster = "";
@@ -75,15 +98,10 @@ export class Ticket {
   }
 }
 
-export function holderOf({ holder }: Obstacle = {}): Holder | undefined {
-  return holder && { owner: holder.owner ?? "", token: Number(holder.token) };
-}
-
-export function busyError(ticket: Ticket, obstacle?: Obstacle): Busy {
-  const holder = holderOf(obstacle);
-  const name = obstacle?.name ? decodeKey(obstacle.name) : ticket.names;
+export function busyError({ names, obstacle }: Ticket): Busy {
+  const { name = names, holder } = obstacle ?? {};
   const cause = holder
-    ? `${holder.owner} holds it with token ${holder.token}`
+    ? `${holder.owner}${labelled(holder.label)} holds it with token ${holder.token}`
     : "its holder is unknown";
   return new Busy(`the lock ${name} is busy: ${cause}`, { holder });
 }
@@ -149,6 +167,12 @@ export class Requests implements Tenant {
     ticket.changes.notify();
   }
 
+  /** Asks for the present obstacle of a waiter, as soon as a stream has said that it waits. */
+  explain(ticket: Ticket): void {
+    ticket.explains = ticket.needsExplain = true;
+    this.#sendExplain(ticket);
+  }
+
   relax(ticket: Ticket, claim: Claim): Relaxation {
     const relaxation = { claim, isDone: false };
     // Others may be granted before the response arrives, so the fences change first.
@@ -172,11 +196,17 @@ export class Requests implements Tenant {
   detach(): void {
     for (const collection of [this.#unanswered, this.#named, this.#grants]) collection.clear();
     this.#unansweredBytes = 0;
-    for (const ticket of this.#waiters) ticket.isQueued = false;
+    for (const ticket of this.#waiters) {
+      ticket.isQueued = false;
+      // Only the stream that has carried a question answers it.
+      ticket.needsExplain ||= ticket.explains && !ticket.obstacle;
+    }
   }
 
   receive(response: SessionResponse): Failure | undefined {
     const { queued, granted, busy, refused, relaxed, asked, lost, left } = response;
+    if (response.explained) this.#noteExplained(response.explained);
+    if (response.blocking) this.#noteBlocking(response.blocking);
     const id = Number(
       (queued ?? granted ?? busy ?? refused ?? relaxed ?? asked ?? lost ?? left)?.id,
     );
@@ -212,7 +242,10 @@ export class Requests implements Tenant {
     this.#named.clear();
     this.renewed();
     this.#sendEnters();
-    for (const ticket of this.#waiters) ticket.changes.notify();
+    for (const ticket of this.#waiters) {
+      this.#sendExplain(ticket);
+      ticket.changes.notify();
+    }
   }
 
   renewed(): void {
@@ -242,12 +275,15 @@ export class Requests implements Tenant {
   #answerWaiter(ticket: Ticket, response: SessionResponse): void {
     const { queued, granted, busy, refused, asked, lost } = response;
     const isLock = ticket.terms.role === "lock";
+    const obstacle = busy ?? (granted ?? queued)?.obstacle;
+    if (obstacle) this.#noteObstacle(ticket, obstacle);
     if (granted) {
       ticket.isQueued = false;
       this.#grants.set(ticket, granted);
       this.#deliverGrants();
     } else if (queued) {
       ticket.isQueued = true;
+      this.#sendExplain(ticket);
       ticket.changes.notify();
     } else if (lost && isLock && lost.cause !== "LEASE_ENDED") {
       const text = `the wait for ${ticket.names} has ended: ${lost.reason ?? "it was removed"}`;
@@ -258,7 +294,7 @@ export class Requests implements Tenant {
     } else if (asked) ticket.asked = askOf(asked);
     else if (busy || refused) {
       this.#unlink(ticket);
-      this.#fail(ticket, refused ? explained(refusalOf(refused), ticket) : busyError(ticket, busy));
+      this.#fail(ticket, refused ? explained(refusalOf(refused), ticket) : busyError(ticket));
     }
   }
 
@@ -282,6 +318,33 @@ export class Requests implements Tenant {
     ticket.changes.notify();
   }
 
+  /** A wait that has run out still takes an answer that arrives before Left. */
+  #noteExplained(explained: BusyName): void {
+    const id = Number(explained.id);
+    const ticket = this.#byId.get(id) ?? this.#leaving.get(id);
+    if (ticket) this.#noteObstacle(ticket, explained);
+  }
+
+  #noteObstacle(ticket: Ticket, { name, holder }: BusyName): void {
+    ticket.obstacle = { name: decodeKey(name) || ticket.names, holder: holderOf(holder) };
+    this.notify({ kind: "obstacle", hold: ticket.hold, obstacle: ticket.obstacle });
+  }
+
+  #noteBlocking({ id, name, waited_ms, waiting, gave_up, waiter }: BlockedName): void {
+    const ticket = this.#byId.get(Number(id));
+    if (!ticket?.token || ticket.hasBlocked) return;
+    ticket.hasBlocked = true;
+    const blocking = {
+      name: decodeKey(name) || ticket.names,
+      heldMs: this.network.clock.now() - ticket.grantedAt,
+      waitedMs: Number(waited_ms ?? 0),
+      waiting: Number(waiting ?? 0),
+      gaveUp: Number(gave_up ?? 0),
+      waiter: holderOf(waiter),
+    };
+    this.notify({ kind: "blocking", hold: ticket.hold, blocking });
+  }
+
   #deliverGrants(): void {
     const { clock, settings } = this.network;
     const { channel, cluster, lease, usableUntil } = this.session;
@@ -291,6 +354,7 @@ export class Requests implements Tenant {
       this.#waiters.delete(ticket);
       this.#holders.add(ticket);
       Object.assign(ticket, { token: Number(token), held: places, session: lease, cluster });
+      ticket.grantedAt = now;
       ticket.lease.begin(usableUntil);
       this.#noteToken(ticket.token);
       ticket.changes.notify();
@@ -317,11 +381,29 @@ export class Requests implements Tenant {
       this.#byId.set(ticket.id, ticket);
       const wants = ticket.claims.map((it) => ({ ...it, name: encodeKey(it.name) }));
       const sizes = wants.map((it) => it.name.length + (it.value?.length ?? 0));
-      const bytes = sizes.reduce((sum, it) => sum + it, ENTER_BYTES);
+      const { label } = ticket.terms;
+      const bytes = sizes.reduce((sum, it) => sum + it, ENTER_BYTES + Buffer.byteLength(label));
       this.#unanswered.set(ticket.id, bytes);
       this.#unansweredBytes += bytes;
-      this.session.send({ enter: { id: ticket.id, wants, only_if_free: ticket.isTry } });
+      ticket.needsExplain = false;
+      this.session.send({
+        enter: {
+          id: ticket.id,
+          wants,
+          only_if_free: ticket.isTry,
+          kind: KINDS[kindOf(ticket.terms)],
+          label: label || undefined,
+          explain: ticket.explains || undefined,
+        },
+      });
     }
+  }
+
+  /** It may get no answer, so none is expected. */
+  #sendExplain(ticket: Ticket): void {
+    if (!ticket.needsExplain || !ticket.isQueued || !this.session.channel) return;
+    ticket.needsExplain = false;
+    this.session.send({ explain: { id: ticket.id } });
   }
 
   /** Without a stream, the next Attach finds the entry. */
@@ -367,6 +449,12 @@ export class Requests implements Tenant {
       });
     }
   }
+}
+
+function holderOf(entry?: Entry): Holder | undefined {
+  return (
+    entry && { owner: entry.owner ?? "", token: Number(entry.token), label: entry.label ?? "" }
+  );
 }
 
 function askOf({ by = "", reason = "" }: { by?: string; reason?: string }): Ask {

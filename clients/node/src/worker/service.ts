@@ -2,7 +2,7 @@
 
 import { type Clock, isDoneBy } from "../clock.js";
 import { HoldfastError, Unavailable } from "../errors.js";
-import type { Grant, Log, Notice, Service, Wish } from "../messages.js";
+import type { Grant, Log, Notice, Service, Skip, Wish } from "../messages.js";
 import type { Settings } from "../settings.js";
 import { Stop } from "../stop.js";
 import { Caller } from "./caller.js";
@@ -62,7 +62,7 @@ export function createService(settings: Settings, world: World): Service {
     followers.delete(id);
   }
 
-  async function take(wish: Wish, signal: Stop): Promise<Grant | { done: number }> {
+  async function take(wish: Wish, signal: Stop): Promise<Grant | Required<Skip>> {
     if (wish.terms.once) return jobs.start(wish, signal);
     const ticket = await locks.take(wish, clock.now() + wish.waitMs, signal);
     void groups.watch(ticket);
@@ -87,6 +87,7 @@ export function createService(settings: Settings, world: World): Service {
       if (hasNewLogin) caller.setLogin(await world.load(settings));
       session.reconfigure();
     },
+    findSuccess: (wish) => cancellable(wish.hold, (signal) => jobs.findSuccess(wish, signal)),
     acquire: (wish) => cancellable(wish.hold, (signal) => take(wish, signal)),
     join: (id, terms) => cancellable(id, (signal) => groups.join(id, terms, signal)),
     next(subscription) {
@@ -97,7 +98,7 @@ export function createService(settings: Settings, world: World): Service {
       return follower.next();
     },
     cancel: async (id) => cancel(id),
-    explain: (hold) => locks.explain(hold),
+    explain: async (hold) => locks.explain(hold),
     relax: (hold, claim) => locks.relax(hold, claim),
     record: (hold, outcome, offerMs) => jobs.record(hold, outcome, offerMs),
     async release(hold, parting) {
