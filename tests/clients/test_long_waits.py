@@ -43,7 +43,7 @@ def assert_all_name_their_holders(
     """Requests all names at once.
 
     A busy machine can delay a response beyond the end of a wait. The error must then say so, and
-    all requests are repeated.
+    the request is repeated. Long waits are repeated together, or a limit on lookups would pass.
     """
 
     def has_holder(name: str, call: Call) -> bool:
@@ -60,10 +60,12 @@ def assert_all_name_their_holders(
         assert names_holder(text, holders[name])
         return True
 
+    unnamed = list(holders)
+
     def have_holders() -> bool:
-        calls = {it: request(it) for it in holders}
-        answers = [has_holder(*it) for it in calls.items()]
-        return all(answers)
+        calls = {it: request(it) for it in (holders if wait == LONG_WAIT else unnamed)}
+        unnamed[:] = [it for it, call in calls.items() if not has_holder(it, call)]
+        return not unnamed
 
     eventually("each error names its holder", have_holders)
 
@@ -92,7 +94,8 @@ def test_a_wait_that_runs_out_names_the_holder(
 
 
 @on_shared_member
-@pytest.mark.parametrize("wait", [SHORT_WAIT, LONG_WAIT])
+# Without a free processor, 200 threads take longer than the lead of an Explain.
+@pytest.mark.parametrize("wait", [SHORT_WAIT, pytest.param(LONG_WAIT, marks=pytest.mark.alone)])
 def test_each_of_200_concurrent_waits_names_its_own_holder(
     member: Cluster, client: str, name: str, wait: float
 ) -> None:
