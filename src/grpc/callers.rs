@@ -7,7 +7,7 @@
 //! A command is proposed on behalf of the caller, and its permissions are checked when it is applied
 //! (`state_machine/auth/`). The permissions of a read are checked here, with the tables at the time of the read.
 
-use http::{HeaderName, HeaderValue, Request, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use tonic::metadata::MetadataMap;
 
 use super::connection::Connection;
@@ -31,6 +31,16 @@ pub fn set_certificate_user<B>(request: &mut Request<B>) {
     }
 }
 
+/// Notes the host of a call whose token will end with an old password.
+pub fn note_old_token<B>(node: &Node, request: &Request<B>) {
+    if node.logins.is_rotating()
+        && let Some(token) = token_in(request.headers())
+        && let Some(peer) = request.extensions().get::<Connection>().and_then(|it| it.peer)
+    {
+        node.logins.note_token_use(token, peer.ip());
+    }
+}
+
 pub fn credentials(metadata: &MetadataMap) -> Credentials<'_> {
     let certified = metadata.as_ref().get(&CERTIFICATE_USER);
     let certified = certified.map(|user| std::str::from_utf8(user.as_bytes()).unwrap_or_default());
@@ -38,7 +48,10 @@ pub fn credentials(metadata: &MetadataMap) -> Credentials<'_> {
 }
 
 fn token(metadata: &MetadataMap) -> Option<&str> {
-    let headers = metadata.as_ref();
+    token_in(metadata.as_ref())
+}
+
+fn token_in(headers: &HeaderMap) -> Option<&str> {
     let value = headers.get(&TOKEN).or_else(|| headers.get(header::AUTHORIZATION))?;
     // No valid token has such characters.
     let text = value.to_str().unwrap_or("?");

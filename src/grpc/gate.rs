@@ -125,6 +125,7 @@ where
             return GateFuture::Refused(Some(not_found()));
         }
         callers::set_certificate_user(&mut request);
+        self.node.as_ref().inspect(|node| callers::note_old_token(node, &request));
         let path = request.uri().path();
         let call = self.state.calls.begin(self.methods.clone(), path, request.headers());
         if *self.state.learner.borrow() && !OPEN_TO_LEARNERS.contains(&path) {

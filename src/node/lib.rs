@@ -75,7 +75,9 @@ use tokio_util::task::TaskTracker;
 
 pub use auth::SessionLogin;
 pub use auth::jwt::{Jwt, JwtError, JwtOptions, Method as JwtMethod, methods as jwt_methods};
-pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure};
+pub use auth::{
+    AuthSettings, Caller, Credentials, HostUses, LastUses, LoginFailure, PasswordFailure,
+};
 pub use compaction::auto::AutoCompaction;
 pub use drift::{ClusterFacts, Drift, Expectations, fetch_members, ping_anew};
 pub use forward_service::ForwardService;

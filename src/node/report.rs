@@ -9,7 +9,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use crate::Certificates;
-use crate::{Drift, Node};
+use crate::{Drift, HostUses, Node};
 use holdfast_base::sync::locked;
 use holdfast_base::types::MemberId;
 use holdfast_messages::pb::holdfastpb as pb;
@@ -36,6 +36,11 @@ impl reports_server::Reports for ReportService {
             return frame::encode(&counts).map(Response::new);
         }
         frame::encode(&own_report(&self.node).encode_to_vec()).map(Response::new)
+    }
+
+    async fn password_uses(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
+        frame::decode::<()>(request.get_ref())?;
+        frame::encode(&self.node.logins.password_uses()).map(Response::new)
     }
 }
 
@@ -113,6 +118,16 @@ pub async fn connections(node: &Node, member: MemberId) -> Option<BTreeMap<Strin
     let mut peer = node.replica.links_to(member)?.reports();
     let response = tokio::time::timeout(TIMEOUT, peer.report(request)).await.ok()?.ok()?;
     frame::decode(response.get_ref()).ok()
+}
+
+/// [`crate::Logins::password_uses`] of `member`. `None` if it does not answer.
+pub async fn password_uses(node: &Node, member: MemberId) -> Option<HostUses> {
+    if member == node.identity().member_id {
+        return Some(node.logins.password_uses());
+    }
+    let mut peer = node.replica.links_to(member)?.reports();
+    let asked = peer.password_uses(frame::encode(&()).ok()?);
+    frame::decode(tokio::time::timeout(TIMEOUT, asked).await.ok()?.ok()?.get_ref()).ok()
 }
 
 async fn ask_peer(node: &Node, member: MemberId) -> Option<pb::MemberReport> {

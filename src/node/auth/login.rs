@@ -137,9 +137,11 @@ impl Logins {
             caller = self.verify(attempt) => caller?,
             () = self.replica.call_timeout() => return Err(LoginFailure::Failed(Failure::TimedOut)),
         };
-        if caller.has_used_old_password() {
+        let is_old = caller.has_used_old_password();
+        if is_old {
             attempt.log_old_password();
         }
+        client.inspect(|client| self.note_password_use(name, client.ip(), is_old));
         Ok(caller)
     }
 

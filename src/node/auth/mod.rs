@@ -17,13 +17,14 @@
 //! | [`vouchers`] | a call over JSON brings its password instead of a token |
 //! | [`sessions`], [`streams`] | work that outlasts its token |
 //! | [`proposals`], [`pacing`] | commands succeed while users and roles change |
-//! | [`rotation`] | an old password stays valid for a time |
+//! | [`rotation`], [`password_uses`] | an old password stays valid for a time, and its users can be found |
 //! | [`first_user`] | a new cluster begins with authentication |
 
 mod first_user;
 pub mod jwt;
 mod login;
 mod pacing;
+mod password_uses;
 mod passwords;
 mod proposals;
 mod rotation;
@@ -43,6 +44,8 @@ use tokio::sync::watch;
 use self::jwt::{Bearer, Jwt};
 pub use self::login::{LoginFailure, PasswordFailure};
 use self::pacing::Pacer;
+use self::password_uses::PasswordUses;
+pub use self::password_uses::{HostUses, LastUses};
 use self::passwords::Passwords;
 pub use self::sessions::SessionLogin;
 use self::tokens::{MAX_TOKENS, TokenHash, Tokens, hash_token};
@@ -87,6 +90,9 @@ pub struct AuthState {
     pub applied: Arc<AuthTable>,
     tokens: Mutex<Tokens>,
     passwords: Mutex<Passwords>,
+    password_uses: Mutex<PasswordUses>,
+    /// Whether any user has an old password. Only then are the uses of tokens noted.
+    is_rotating: AtomicBool,
     /// Chosen at the first login. It never leaves this process.
     fingerprint_key: OnceLock<hmac::Key>,
     /// Chosen for the first voucher, and as secret.
@@ -106,6 +112,8 @@ impl AuthState {
             applied: Arc::new(AuthTable::new(machine)),
             tokens: Mutex::default(),
             passwords: Mutex::default(),
+            password_uses: Mutex::default(),
+            is_rotating: AtomicBool::new(rotation::is_under_way(machine.auth())),
             fingerprint_key: OnceLock::new(),
             voucher_key: OnceLock::new(),
             users_added_at: Mutex::default(),
@@ -131,6 +139,11 @@ impl AuthState {
             AuthChange::UserEndOldPassword { name, replaced_at } => {
                 self.end_logins(machine, Some((name, *replaced_at)))
             }
+            AuthChange::UserRotatePassword { name, .. } => {
+                locked(&self.password_uses).rotate(name);
+                self.is_rotating.store(true, Ordering::Relaxed);
+                self.publish(machine);
+            }
             AuthChange::UserAdd { name, .. } => {
                 locked(&self.users_added_at).insert(name.clone(), machine.auth().revision());
                 self.publish(machine);
@@ -138,15 +151,16 @@ impl AuthState {
             AuthChange::UserDelete { name } => {
                 self.end_logins(machine, Some((name, u64::MAX)));
                 locked(&self.users_added_at).remove(name);
+                locked(&self.password_uses).forget(name);
                 self.revocations.send_replace(());
             }
             AuthChange::UserChangePassword { name, .. } => {
+                locked(&self.password_uses).forget(name);
                 self.end_logins(machine, Some((name, u64::MAX)))
             }
             AuthChange::Disable => self.end_logins(machine, None),
             AuthChange::RoleAdd { .. }
             | AuthChange::UserGrantRole { .. }
-            | AuthChange::UserRotatePassword { .. }
             | AuthChange::UserAllowBackups { .. } => self.publish(machine),
             // A granted permission can replace a wider one.
             AuthChange::RoleGrantPermission { .. }
@@ -176,6 +190,8 @@ impl AuthState {
     /// Ends all logins, because a snapshot has replaced the state, and it is unknown which are still valid.
     pub fn on_installed(&self, machine: &Machine) {
         self.end_logins(machine, None);
+        // A password may have been replaced meanwhile.
+        *locked(&self.password_uses) = PasswordUses::default();
         locked(&self.users_added_at).retain(|name, _| machine.auth().user(name).is_some());
         self.revocations.send_replace(());
     }
@@ -186,6 +202,9 @@ impl AuthState {
         let mut tokens = locked(&self.tokens);
         self.applied.logins_ended_at.store(machine.auth().revision(), Ordering::SeqCst);
         self.publish(machine);
+        if user.is_none() || self.is_rotating.load(Ordering::Relaxed) {
+            self.is_rotating.store(rotation::is_under_way(machine.auth()), Ordering::Relaxed);
+        }
         match user {
             Some((user, before)) => {
                 tokens.remove_user(user, before);

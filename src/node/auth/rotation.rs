@@ -5,13 +5,23 @@
 //! rule of apply reads a clock.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 
-use super::{Caller, Logins, Proof};
+use super::{Caller, HostUses, Logins, Proof, hash_token};
+use holdfast_base::sync::locked;
 use holdfast_base::types::CHANGE;
 use holdfast_base::types::text::escaped;
 use holdfast_fairness::fair::{self, Resource};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{AuthChange, Command, PasswordHash, Principal};
+use holdfast_state_machine::{
+    Auth, AuthChange, Command, OLDEST_LOGIN, PasswordHash, Principal, Session,
+};
+
+/// Whether any user has an old password.
+pub(super) fn is_under_way(auth: &Auth) -> bool {
+    auth.users().any(|(_, user)| user.old_password.is_some())
+}
 
 impl Caller {
     pub(super) fn has_used_old_password(&self) -> bool {
@@ -84,12 +94,48 @@ impl Logins {
         }
     }
 
+    /// Whether any user has an old password, as applied here.
+    pub fn is_rotating(&self) -> bool {
+        self.state.is_rotating.load(Ordering::Relaxed)
+    }
+
+    /// Notes a call with a token, if that will end with an old password. Its client may not log in again before that.
+    pub fn note_token_use(&self, token: &str, host: IpAddr) {
+        let now_ms = self.replica.clock.wall_ms();
+        let login = match &self.state.settings.jwt {
+            Some(jwt) => jwt.bearer(token, now_ms).map(|bearer| {
+                (bearer.user, jwt.password_revision(token, now_ms).unwrap_or(OLDEST_LOGIN))
+            }),
+            None => token
+                .rsplit_once('.')
+                .and_then(|(random, _)| locked(&self.state.tokens).login(&hash_token(random))),
+        };
+        let Some((name, auth_revision)) = login else { return };
+        let auth = self.auth();
+        let old = auth.user(&name).and_then(|user| user.old_password.as_ref());
+        if old.is_some_and(|old| auth_revision < old.replaced_at) {
+            self.note_password_use(&name, host, true);
+        }
+    }
+
+    pub(super) fn note_password_use(&self, user: &str, host: IpAddr, is_old: bool) {
+        let unix_seconds = self.replica.clock.wall_ms() / 1_000;
+        locked(&self.state.password_uses).note(user, host, is_old, unix_seconds);
+    }
+
+    /// What this member has seen of the users that have an old password.
+    pub fn password_uses(&self) -> HostUses {
+        let auth = self.auth();
+        let has_two = |name: &str| auth.user(name).is_some_and(|user| user.old_password.is_some());
+        locked(&self.state.password_uses).of(has_two)
+    }
+
     /// For each user, the sessions that will lose their login with its old password.
-    pub async fn old_logins(&self) -> Result<BTreeMap<String, u64>, Failure> {
-        if self.auth().users().all(|(_, user)| user.old_password.is_none()) {
+    pub async fn old_logins(&self) -> Result<BTreeMap<String, Vec<Session>>, Failure> {
+        if !self.is_rotating() {
             return Ok(BTreeMap::new());
         }
-        let count = self.replica.machine().old_logins();
-        fair::on_thread(Resource::Reading, count).await.map_err(|_| Failure::Stopping)
+        let find = self.replica.machine().old_logins();
+        fair::on_thread(Resource::Reading, find).await.map_err(|_| Failure::Stopping)
     }
 }

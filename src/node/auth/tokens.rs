@@ -98,6 +98,11 @@ impl Tokens {
         self.by_hash.get(hash).map(|token| token.auth_revision)
     }
 
+    /// The user of a token and its auth revision, without a use of it.
+    pub fn login(&self, hash: &TokenHash) -> Option<(String, u64)> {
+        self.by_hash.get(hash).map(|token| (token.user.to_string(), token.auth_revision))
+    }
+
     /// Removes the tokens of `user` whose auth revision is lower than `before`.
     pub fn remove_user(&mut self, user: &str, before: u64) {
         let user = user.into();

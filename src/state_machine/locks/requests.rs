@@ -82,12 +82,12 @@ impl Machine {
         Some((&row.login.as_ref()?.token_sha256, &row.session.user))
     }
 
-    /// Returns a function that counts each user's sessions whose login will end with its old password. That visits all
+    /// Returns a function that finds each user's sessions whose login will end with its old password. That visits all
     /// sessions, so it works on a copy and does not keep the machine locked.
-    pub fn old_logins(&self) -> impl FnOnce() -> BTreeMap<String, u64> + Send + use<> {
+    pub fn old_logins(&self) -> impl FnOnce() -> BTreeMap<String, Vec<Session>> + Send + use<> {
         let (sessions, auth) = (self.sessions.by_lease.clone(), self.auth().clone());
         move || {
-            let mut counts = BTreeMap::new();
+            let mut found = BTreeMap::<_, Vec<_>>::new();
             for (_, row) in sessions.sorted() {
                 let old = auth.user(&row.session.user).and_then(|user| user.old_password.as_ref());
                 if row
@@ -95,10 +95,10 @@ impl Machine {
                     .zip(old)
                     .is_some_and(|(login, old)| login.auth_revision < old.replaced_at)
                 {
-                    *counts.entry(row.session.user.clone()).or_default() += 1;
+                    found.entry(row.session.user.clone()).or_default().push(row.session.clone());
                 }
             }
-            counts
+            found
         }
     }
 

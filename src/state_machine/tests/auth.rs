@@ -524,7 +524,8 @@ fn an_old_password_takes_only_its_own_logins_with_it_also_after_restarts() {
     let end = |replaced_at| AuthChange::UserEndOldPassword { name: name(), replaced_at };
     assert_eq!(admin(&mut member, rotate()), Err(AuthRejection::RotationUnderWay.into()));
     admin(&mut member, end(at - 1)).expect_err("the end of an earlier rotation");
-    assert_eq!(member.machine.old_logins()(), [(name(), 2)].into());
+    let old_logins = member.machine.old_logins()();
+    assert_eq!((old_logins.len(), old_logins[&name()].len()), (1, 2));
 
     admin(&mut member, end(at)).unwrap();
     member.restart();

@@ -150,7 +150,7 @@ async fn a_rotation_and_the_backup_right_are_shown_until_they_end() {
     let _job = root.of("red:pw").holder("lock red/job").await;
     let rotate = "user passwd red:new --keep-old 2d";
     let [rotated, warning] = root.exits(0, rotate).await;
-    assert_has(&rotated, "Z, used by 1 session\n");
+    assert_has(&rotated, "Z, used by 1 session and 1 host\n");
     assert_has(&warning, "before the old one ends");
     let [repeated, notice] = root.exits(0, rotate).await;
     assert_eq!(repeated, rotated);

@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 
+use crate::cli::admin::print::shown;
 use crate::cli::admin::{Caller, Result};
 use crate::cli::client::Cause;
+use crate::cli::notice;
 use holdfast_messages::pb::authpb::Permission;
 use holdfast_messages::pb::authpb::permission::Type;
 use holdfast_messages::pb::etcdserverpb as pb;
@@ -42,7 +44,15 @@ pub(super) async fn accounts(caller: &mut Caller, name: &str) -> Result<Option<V
     let request = ListAccountsRequest { name: name.to_owned() };
     match caller.read::<ListAccountsResponse>("/holdfast.v1.Accounts/ListAccounts", request).await {
         Err(error) if error.is(Cause::Unimplemented) || error.is(Cause::Denied) => Ok(None),
-        found => Ok(Some(found?.accounts)),
+        found => {
+            let ListAccountsResponse { accounts, unasked_members } = found?;
+            for member in unasked_members.iter().map(shown) {
+                notice::print(format_args!(
+                    "member {member} has not reported which hosts use an old password"
+                ));
+            }
+            Ok(Some(accounts))
+        }
     }
 }
 

@@ -24,7 +24,30 @@ pub(super) async fn get(command: Connected<Shown>) -> Result {
     }
     let roles = Vec::from_iter(account.roles.iter().map(shown));
     line(format!("User: {}\nRoles: {}", shown(&account.name), roles.join(" ")))?;
-    details(&account).try_for_each(line)
+    details(&account).try_for_each(line)?;
+    old_password_clients(&account)
+        .iter()
+        .try_for_each(|table| line(format!("\n{}", table.trim_end())))
+}
+
+/// The tables of the hosts and of the sessions that use the old password, as far as there are any.
+fn old_password_clients(account: &Account) -> Vec<String> {
+    let hosts = account.hosts_with_old_password.iter().map(|host| {
+        let times = [host.old_password_unix_seconds, host.new_password_unix_seconds];
+        let [old, new] = times.map(|it| if it == 0 { "never".to_owned() } else { time_text(it) });
+        vec![host.address.clone(), old, new]
+    });
+    let sessions = account.old_sessions.iter().map(|it| vec![shown(&it.owner), shown(&it.client)]);
+    let tables: [(&[&str], Vec<_>); 2] = [
+        (&["HOST", "LAST USED THE OLD PASSWORD", "LAST USED THE NEW ONE"], hosts.collect()),
+        (&["SESSION WITH THE OLD PASSWORD", "ADDRESS"], sessions.collect()),
+    ];
+    let filled = tables.into_iter().filter(|(_, rows)| !rows.is_empty());
+    filled.map(|(header, rows)| aligned(header, rows)).collect()
+}
+
+fn time_text(unix_seconds: u64) -> String {
+    format!("{:.19}Z", Rfc3339(unix_seconds.saturating_mul(1_000)).to_string())
 }
 
 pub(super) async fn list(command: Connected<Listing>) -> Result {
@@ -61,10 +84,14 @@ fn details(account: &Account) -> impl Iterator<Item = String> {
 }
 
 pub(super) fn old_password(account: &Account) -> Option<String> {
-    let end = Rfc3339(old_password_end(account)?.saturating_mul(1_000)).to_string();
-    let sessions = account.sessions_with_old_password;
-    let noun = if sessions == 1 { "session" } else { "sessions" };
-    Some(format!("valid until {end:.19}Z, used by {sessions} {noun}"))
+    let end = time_text(old_password_end(account)?);
+    let counted =
+        |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    let sessions = counted(account.sessions_with_old_password, "session");
+    Some(match account.outdated_hosts {
+        0 => format!("valid until {end}, used by {sessions}"),
+        hosts => format!("valid until {end}, used by {sessions} and {}", counted(hosts, "host")),
+    })
 }
 
 fn old_password_end(account: &Account) -> Option<u64> {
@@ -82,6 +109,15 @@ fn row(account: &Account) -> Vec<String> {
 }
 
 fn as_json(account: &Account, has_details: bool) -> Value {
+    let hosts = account.hosts_with_old_password.iter().map(|host| {
+        json!({
+            "address": host.address,
+            "old_password_unix_seconds": host.old_password_unix_seconds,
+            "new_password_unix_seconds": Some(host.new_password_unix_seconds).filter(|it| *it > 0),
+        })
+    });
+    let sessions =
+        account.old_sessions.iter().map(|it| json!({ "owner": it.owner, "client": it.client }));
     json!({
         "name": account.name,
         "roles": account.roles,
@@ -89,5 +125,8 @@ fn as_json(account: &Account, has_details: bool) -> Value {
         "may_back_up": has_details.then_some(account.may_back_up),
         "old_password_ends_unix_seconds": old_password_end(account),
         "sessions_with_old_password": has_details.then_some(account.sessions_with_old_password),
+        "outdated_hosts": has_details.then_some(account.outdated_hosts),
+        "hosts_with_old_password": Vec::from_iter(hosts),
+        "old_sessions": Vec::from_iter(sessions),
     })
 }
