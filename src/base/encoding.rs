@@ -5,7 +5,6 @@
 use bincode::config::{Configuration, Limit};
 use bincode::enc::write::SizeWriter;
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The first format of each type.
@@ -88,7 +87,7 @@ pub fn decode_as<'de, T: Deserialize<'de>>(format: u8, bytes: &'de [u8]) -> Resu
 }
 
 /// Decodes only the first fields of a value whose format was checked before.
-pub fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (start, _) = bincode::serde::decode_from_slice(bytes.get(1..)?, config()).ok()?;
+pub fn decode_start<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Option<T> {
+    let (start, _) = bincode::serde::borrow_decode_from_slice(bytes.get(1..)?, config()).ok()?;
     Some(start)
 }

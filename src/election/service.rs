@@ -39,10 +39,18 @@ impl Elections for ElectionServices {
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
         let read = |request: pb::CampaignRequest| {
-            let pb::CampaignRequest { name, value, lease, owner, ttl_seconds, wait_ms, keep_place } =
-                request;
+            let pb::CampaignRequest {
+                name,
+                value,
+                lease,
+                owner,
+                ttl_seconds,
+                wait_ms,
+                keep_place,
+                label,
+            } = request;
             let terms = Terms { ttl_seconds, hold: String::new(), keep_place };
-            UnaryCall { name, lease, value: Some(value), owner, wait_ms, terms }
+            UnaryCall { name, lease, value: Some(value), owner, label, wait_ms, terms }
         };
         Ok(acquire(&self.queues, request, read).await?.map(|acquired| pb::CampaignResponse {
             header: acquired.header,

@@ -29,8 +29,8 @@ use holdfast_messages::pb::holdfastpb::check_response::Standing;
 use holdfast_messages::pb::holdfastpb::locks_server::Locks;
 use holdfast_node::{Caller, MAX_STREAMS, Node, QueuePosition};
 use holdfast_state_machine::{
-    Command, Force, Principal, QueueKey, Release, ReleaseHold, Reply, RequestRelease, Right,
-    queue_name,
+    ANNOTATIONS_SINCE, Annotation, Command, Force, Principal, QueueKey, Release, ReleaseHold,
+    Reply, RequestKind, RequestRelease, Right, queue_name,
 };
 
 use holdfast_grpc::connection::{Connection, call_memory};
@@ -168,12 +168,21 @@ pub(crate) fn checked_ttl(ttl_seconds: i64) -> Result<i64, Status> {
     }
 }
 
+/// What a request says about itself. While the cluster is upgraded that is dropped, because no lock depends on it.
+pub(crate) fn annotation(node: &Node, kind: Option<RequestKind>, label: String) -> Annotation {
+    match node.replica.supports(ANNOTATIONS_SINCE) {
+        true => Annotation { kind, label },
+        false => Annotation::NONE,
+    }
+}
+
 /// The fields of an Acquire or Campaign call.
 pub struct UnaryCall {
     pub name: Bytes,
     pub lease: i64,
     pub value: Option<Bytes>,
     pub owner: String,
+    pub label: String,
     pub wait_ms: Option<i64>,
     pub terms: Terms,
 }
@@ -189,15 +198,24 @@ pub async fn acquire<T: Message>(
     let client = connection.peer_address();
     let until = deadline::wait_until(request.metadata(), request.extensions());
     let (metadata, request) = checked_parts(node, request)?;
-    let UnaryCall { name, lease, value, owner, wait_ms, terms } = read(request);
+    let UnaryCall { name, lease, value, owner, label, wait_ms, terms } = read(request);
     let (owner, ttl_seconds) = (checked_text("owner", owner)?, checked_ttl(terms.ttl_seconds)?);
     let terms = Terms { ttl_seconds, hold: checked_text("hold", terms.hold)?, ..terms };
-    let name = checked_name(name)?;
+    let (name, label) = (checked_name(name)?, checked_text("label", label)?);
     // A call that does not wait may be answered without a proposal, so the permission is checked here.
     let caller = authorize_read(node, &metadata, &name).await?;
     let memory = connection.memory.clone();
-    let enter =
-        call::Request { caller, name, lease: LeaseId(lease), value, owner, client, until, memory };
+    let enter = call::Request {
+        caller,
+        name,
+        lease: LeaseId(lease),
+        value,
+        owner,
+        client,
+        label,
+        until,
+        memory,
+    };
     // A negative wait has no limit.
     let wait = wait_ms.and_then(|ms| ms.try_into().ok()).map(Duration::from_millis);
     let acquired = acquire::acquire(queues, enter, terms, wait).await;
@@ -241,9 +259,10 @@ impl Locks for LocksService {
         request: Request<pb::AcquireRequest>,
     ) -> Result<Response<pb::AcquireResponse>, Status> {
         let read = |request: pb::AcquireRequest| {
-            let pb::AcquireRequest { name, lease, owner, ttl_seconds, wait_ms, hold } = request;
+            let pb::AcquireRequest { name, lease, owner, ttl_seconds, wait_ms, hold, label } =
+                request;
             let terms = Terms { ttl_seconds, hold, keep_place: false };
-            UnaryCall { name, lease, value: None, owner, wait_ms, terms }
+            UnaryCall { name, lease, value: None, owner, label, wait_ms, terms }
         };
         acquire(&self.queues, request, read).await
     }
@@ -429,10 +448,11 @@ impl Locks for LocksService {
         }
         // The variable is named `fence` because the log hides fields that are called tokens.
         let fence = token;
-        let (owner, waiters) = after_release(node, &name, fence);
+        let (owner, label, waiters) = after_release(node, &name, fence);
         tracing::warn!(
             lock = escaped(&name),
             owner,
+            label,
             fence,
             waiters,
             by = force.by,
@@ -484,10 +504,11 @@ pub async fn release_and_log(
     let released =
         release::release(node, caller, release).await.map_err(status::holdfast_status)?;
     if released == ReleaseResult::OwnedByOther {
-        let (owner, waiters) = after_release(node, &name, fence);
+        let (owner, label, waiters) = after_release(node, &name, fence);
         tracing::warn!(
             lock = escaped(&name),
             owner,
+            label,
             fence,
             waiters,
             client,
@@ -498,10 +519,16 @@ pub async fn release_and_log(
     Ok(released != ReleaseResult::Gone)
 }
 
-/// The owner of a place that another client has just released, and the number of places that were beside it.
-fn after_release(node: &Node, name: &[u8], token: i64) -> (Option<String>, usize) {
+/// The owner and the label of a place that another client has just released, and the number of places that were beside it.
+fn after_release(node: &Node, name: &[u8], token: i64) -> (Option<String>, Option<String>, usize) {
     let released = node.forced_releases(name, Some(token), 1).pop();
-    (released.map(|it| escaped(it.owner.as_bytes())), node.queue_front(name, 0).length)
+    let (owner, label) = released.map(|it| (it.owner, it.label)).unzip();
+    let shown = |text: String| escaped(text.as_bytes());
+    (
+        owner.map(shown),
+        label.filter(|it| !it.is_empty()).map(shown),
+        node.queue_front(name, 0).length,
+    )
 }
 
 /// The state of a Watch stream between two messages.

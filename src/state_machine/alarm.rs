@@ -286,6 +286,9 @@ impl Machine {
         let places = places.by_key.len() + places.claims.len() + places.forced.len();
         let leases = self.leases.len() + self.sessions.by_lease.len();
         let rows = leases + self.members.len() + places + self.auth.rows();
-        rows as u64 * ROW_BYTES + self.auth.counted_bytes() + self.receipts.used_bytes()
+        rows as u64 * ROW_BYTES
+            + self.places.label_bytes
+            + self.auth.counted_bytes()
+            + self.receipts.used_bytes()
     }
 }

@@ -15,8 +15,8 @@ use super::locks::{ForcedRelease, Login, MAX_HOLDERS, PlaceInfo, Registration, S
 use super::state::{Meta, PublishedMember};
 use super::version::VersionBytes;
 use super::{
-    Claim, ClusterVersion, CommandEntry, DIGEST_VERSION, Digest, Fault, OLDEST_LOGIN, Principal,
-    schema,
+    Annotation, Claim, ClusterVersion, CommandEntry, DIGEST_VERSION, Digest, Fault, OLDEST_LOGIN,
+    Principal, schema,
 };
 use holdfast_base::encoding::{
     FORMAT, MAX_VALUE_BYTES, decode, decode_as, encode, encode_as, encode_exactly,
@@ -33,7 +33,10 @@ const FORMAT_VERSIONED_COMMAND: u8 = 3;
 const FORMAT_WITH_TRAILER: u8 = 2;
 /// The [`PlaceInfo`] of a session: the registration and the share follow the rest.
 const FORMAT_WITH_SHARE: u8 = 3;
-/// The [`ForcedRelease`] of a session's request: the optional releaser and the request follow the rest.
+/// A [`PlaceInfo`] in one of the two formats above, followed by its annotation. The second is also that of such a cell.
+const FORMAT_ANNOTATED: u8 = 4;
+const FORMAT_ANNOTATED_SHARE: u8 = 5;
+/// A [`ForcedRelease`] with a request or a label: the optional releaser, the optional request and the label follow the rest.
 const FORMAT_WITH_REQUEST: u8 = 3;
 /// A session, followed by the hash of its login.
 const FORMAT_WITH_LOGIN: u8 = 2;
@@ -199,26 +202,48 @@ pub(super) fn decode_member(bytes: &[u8]) -> Result<PublishedMember, Fault> {
 type SessionPlace = (PlaceInfo, Registration, Share);
 
 pub(super) fn encode_place(info: &PlaceInfo) -> Vec<u8> {
-    match (&info.registration, &info.share) {
-        (Some(registration), Some(share)) => {
+    let label_bytes = info.annotation.label.len();
+    match (&info.registration, &info.share, annotation_of(info)) {
+        (Some(registration), Some(share), Some(annotation)) => {
+            let place = ((info, registration, share), annotation);
+            encode_as(FORMAT_ANNOTATED_SHARE, &place, 128 + label_bytes)
+        }
+        (Some(registration), Some(share), None) => {
             encode_as(FORMAT_WITH_SHARE, &(info, registration, share), 128)
         }
-        (Some(registration), None) => encode_as(FORMAT_WITH_TRAILER, &(info, registration), 96),
-        (None, _) => encode(info, 64),
+        (Some(registration), None, Some(annotation)) => {
+            encode_as(FORMAT_ANNOTATED, &(info, registration, annotation), 96 + label_bytes)
+        }
+        (Some(registration), None, None) => {
+            encode_as(FORMAT_WITH_TRAILER, &(info, registration), 96)
+        }
+        (None, ..) => encode(info, 64),
     }
 }
 
+fn annotation_of(info: &PlaceInfo) -> Option<&Annotation> {
+    Some(&info.annotation).filter(|it| **it != Annotation::NONE)
+}
+
 pub(super) fn has_share(place: &[u8]) -> bool {
-    place.first() == Some(&FORMAT_WITH_SHARE)
+    matches!(place.first(), Some(&(FORMAT_WITH_SHARE | FORMAT_ANNOTATED_SHARE)))
 }
 
 pub(super) fn decode_place(bytes: &[u8]) -> Result<PlaceInfo, Fault> {
-    let decoded = match bytes.first() {
-        Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
-            .map(|(info, registration)| PlaceInfo { registration: Some(registration), ..info }),
-        Some(&FORMAT_WITH_SHARE) => decode_as(FORMAT_WITH_SHARE, bytes).and_then(with_share),
-        _ => decode(bytes),
-    };
+    let decoded =
+        match bytes.first() {
+            Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
+                .map(|(info, registration)| PlaceInfo { registration: Some(registration), ..info }),
+            Some(&FORMAT_ANNOTATED) => {
+                decode_as(FORMAT_ANNOTATED, bytes).map(|(info, registration, annotation)| {
+                    PlaceInfo { registration: Some(registration), annotation, ..info }
+                })
+            }
+            Some(&FORMAT_WITH_SHARE) => decode_as(FORMAT_WITH_SHARE, bytes).and_then(with_share),
+            Some(&FORMAT_ANNOTATED_SHARE) => decode_as(FORMAT_ANNOTATED_SHARE, bytes)
+                .and_then(|(place, annotation)| Ok(PlaceInfo { annotation, ..with_share(place)? })),
+            _ => decode(bytes),
+        };
     decoded.map_err(|reason| Fault::corrupt("place in a queue", reason))
 }
 
@@ -233,12 +258,23 @@ fn with_share((info, registration, share): SessionPlace) -> Result<PlaceInfo, St
 pub(super) fn encode_cell(key: &[u8], info: &PlaceInfo) -> Vec<u8> {
     let parts = info.registration.as_ref().zip(info.share);
     let (registration, share) = parts.expect("only the places of sessions have cells");
-    encode(&(serde_bytes::Bytes::new(key), (info, registration, share)), key.len() + 96)
+    let cell = (serde_bytes::Bytes::new(key), (info, registration, share));
+    let capacity = key.len() + 96 + info.annotation.label.len();
+    match annotation_of(info) {
+        Some(annotation) => encode_as(FORMAT_ANNOTATED_SHARE, &(cell, annotation), capacity),
+        None => encode(&cell, capacity),
+    }
 }
 
 pub(super) fn decode_cell(bytes: &[u8]) -> Result<(&[u8], PlaceInfo), Fault> {
-    let decoded = decode::<(&serde_bytes::Bytes, SessionPlace)>(bytes);
-    let decoded = decoded.and_then(|(key, place)| Ok((&key[..], with_share(place)?)));
+    let decoded: Result<((&serde_bytes::Bytes, SessionPlace), Annotation), _> = match bytes.first()
+    {
+        Some(&FORMAT_ANNOTATED_SHARE) => decode_as(FORMAT_ANNOTATED_SHARE, bytes),
+        _ => decode(bytes).map(|cell| (cell, Annotation::NONE)),
+    };
+    let decoded = decoded.and_then(|((key, place), annotation)| {
+        Ok((&key[..], PlaceInfo { annotation, ..with_share(place)? }))
+    });
     decoded.map_err(|reason| Fault::corrupt("place in a queue", reason))
 }
 
@@ -276,27 +312,27 @@ pub(super) fn decode_claims(bytes: &[u8]) -> Result<BTreeSet<Claim>, Fault> {
 }
 
 pub(super) fn encode_forced(forced: &ForcedRelease) -> Vec<u8> {
-    match (&forced.releaser, forced.request) {
-        (releaser, Some(request)) => {
-            encode_as(FORMAT_WITH_REQUEST, &(forced, releaser, request), 180)
+    let ForcedRelease { releaser, request, label, .. } = forced;
+    match releaser {
+        _ if request.is_some() || !label.is_empty() => {
+            encode_as(FORMAT_WITH_REQUEST, &(forced, releaser, request, label), 180)
         }
-        (Some(releaser), None) => encode_as(FORMAT_WITH_TRAILER, &(forced, releaser), 160),
-        (None, None) => encode(forced, 128),
+        Some(releaser) => encode_as(FORMAT_WITH_TRAILER, &(forced, releaser), 160),
+        None => encode(forced, 128),
     }
 }
 
 pub(super) fn decode_forced(bytes: &[u8]) -> Result<ForcedRelease, Fault> {
-    let decoded =
-        match bytes.first() {
-            Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
-                .map(|(forced, releaser)| ForcedRelease { releaser: Some(releaser), ..forced }),
-            Some(&FORMAT_WITH_REQUEST) => {
-                decode_as(FORMAT_WITH_REQUEST, bytes).map(|(forced, releaser, request)| {
-                    ForcedRelease { releaser, request: Some(request), ..forced }
-                })
-            }
-            _ => decode(bytes),
-        };
+    let decoded = match bytes.first() {
+        Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
+            .map(|(forced, releaser)| ForcedRelease { releaser: Some(releaser), ..forced }),
+        Some(&FORMAT_WITH_REQUEST) => {
+            decode_as(FORMAT_WITH_REQUEST, bytes).map(|(forced, releaser, request, label)| {
+                ForcedRelease { releaser, request, label, ..forced }
+            })
+        }
+        _ => decode(bytes),
+    };
     decoded.map_err(|reason| Fault::corrupt("forced release", reason))
 }
 

@@ -212,7 +212,7 @@ pub struct Join {
     pub name: Bytes,
     pub lease: LeaseId,
     pub value: Bytes,
-    /// Whether an existing key gets the new value: true for campaigns, false for locks.
+    /// Whether an existing key gets the new value: true for campaigns, false for locks. So it is also the kind of a new key.
     pub rewrite: bool,
     /// The call's reference to the key, which it withdraws if it fails. Every call sets it. A full store refuses any
     /// join without one.
@@ -226,6 +226,8 @@ pub struct Join {
     pub owns_lease: bool,
     /// Try-lock: returns `Busy` instead of waiting behind another key. Requires `owner`.
     pub only_if_free: bool,
+    /// The label of a new key. Only from [`crate::ANNOTATIONS_SINCE`] on.
+    pub label: String,
 }
 
 impl Join {
@@ -237,6 +239,7 @@ impl Join {
             value: Bytes::new(),
             rewrite: false,
             claim: None,
+            label: String::new(),
             client: None,
             owner: None,
             owns_lease: false,

@@ -28,8 +28,8 @@ use holdfast_mvcc::{DeleteRange, Put, Txn, TxnOp, View};
 pub const STEPS_PER_WRITE: u64 = 32;
 /// Ending a key needs a tombstone and an event. An operation of a transaction takes about as long.
 const STEPS_PER_CHANGE: u64 = STEPS_PER_WRITE / 4;
-/// The row of a place, apart from its key and a request to release it.
-const PLACE_BYTES: u64 = 512;
+/// The row of a place with the longest label, apart from its key and a request to release it.
+const PLACE_BYTES: u64 = 768;
 
 /// The state that a cost depends on. Each part is requested only if it matters, so a plain put takes no lock.
 pub trait CostSource {

@@ -149,7 +149,10 @@ impl Machine {
     /// The further memory that one entry needs to delete all keys, or to grant all places. It is less than six times
     /// [`Machine::used_bytes`].
     pub fn deletion_bytes(&self) -> u64 {
-        self.space.deletion_bytes + place_bytes(self.places.by_key.len(), self.places.key_bytes)
+        let places = &self.places;
+        // A label has as many copies as a key, because a grant stores its row again.
+        let text_bytes = places.key_bytes + places.label_bytes;
+        self.space.deletion_bytes + place_bytes(places.by_key.len(), text_bytes)
     }
 
     /// Whether `commands` would delete `keys` or more, if each were the next one.

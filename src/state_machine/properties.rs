@@ -130,8 +130,9 @@ fn session_properties(command: &SessionCommand) -> Properties<'_> {
             Properties { may_use_reserve: true, ..change(Operation::LeaseGrant, 2 * ROW_BYTES) }
         }
         SessionAction::Enter(enter) => {
+            let row_bytes = ROW_BYTES + enter.annotation.label.len() as u64;
             let growth =
-                enter.wants.iter().map(|it| request_growth(&it.name, &it.value) + ROW_BYTES);
+                enter.wants.iter().map(|it| request_growth(&it.name, &it.value) + row_bytes);
             Properties {
                 may_use_reserve: enter.wants.iter().all(|it| it.value != ONCE_VALUE),
                 key_creator: Some(KeyCreator::Enter { lease, epoch, enter }),
@@ -185,7 +186,9 @@ fn request_growth(name: &[u8], value: &[u8]) -> u64 {
 fn place_growth(join: &Join) -> u64 {
     const HEX_DIGITS: usize = 17;
     // `ROW_BYTES` accounts for the `PlaceInfo`.
-    pair_growth(join.name.len() + HEX_DIGITS, join.value.len()) + ROW_BYTES
+    pair_growth(join.name.len() + HEX_DIGITS, join.value.len())
+        + ROW_BYTES
+        + join.label.len() as u64
 }
 
 #[cfg(test)]

@@ -182,7 +182,10 @@ fn without_request((key, value): &Pair) -> Pair {
         return (key.clone(), value.clone());
     }
     let forced = codec::decode_forced(value).expect("this release has encoded it");
-    (key.clone(), codec::encode_forced(&ForcedRelease { request: None, ..forced }))
+    (
+        key.clone(),
+        codec::encode_forced(&ForcedRelease { request: None, label: String::new(), ..forced }),
+    )
 }
 
 fn lease_pair(row: &Row<LeaseId, LeaseTerms>) -> Pair {

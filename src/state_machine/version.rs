@@ -38,6 +38,7 @@
 //! | | | a key that has left its lease blocks its lock until it is deleted (`locks/registration.rs`) |
 //! | | | the longest TTL of recent locks (`locks/longest_ttl.rs`) |
 //! | | | numbered writes (`receipts.rs`); a Detach frees unreported grants; a forced release names its request |
+//! | | | places have a kind and a label (`locks/annotation.rs`); the history keeps its rows by class (`locks/history_class.rs`) |
 //!
 //! `apply` knows every version, because old logs are replayed. All other code knows two: [`ClusterVersion::FLOOR`], and the
 //! newest. `docs/internals/contributing.md` has the rules for a change, and `tests/applied/` fails if one breaks them.

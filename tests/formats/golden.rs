@@ -237,7 +237,7 @@ fn later_commands() -> Vec<(&'static str, Command)> {
 fn session_commands() -> Vec<(&'static str, Command)> {
     let (owner, client) = ("worker".to_owned(), "10.0.0.1:5".to_owned());
     let wants = vec![Want { name: bytes("lock"), weight: 2, limit: 300, value: bytes("v") }];
-    let enter = Enter { id: 5, wants, only_if_free: true, plain_keys: false };
+    let enter = Enter { only_if_free: true, ..Enter::new(5, wants) };
     let relax = Relax { id: 5, name: bytes("lock"), weight: 1, limit: 301 };
     let write = Write::new(KvWrite::Put(put()));
     let shared = vec![Fence { name: bytes("lock"), token: 2 }];
@@ -370,7 +370,41 @@ fn entries() -> Vec<(&'static str, CommandEntry)> {
     let detach = SessionCommand { lease: LeaseId(7), epoch: 1, action: detach };
     entries.push(("28-session-detach-unreported", entry_of(Command::Session(detach))));
     entries.push(("34-numbered", entry_of(numbered(1, KvWrite::Put(self::put())))));
+    entries.extend(annotated().map(|(name, it)| (name, entry_of(it))));
     entries
+}
+
+fn annotated() -> [(&'static str, Command); 2] {
+    use holdfast_state_machine::{RequestKind, testing::sessions};
+
+    let enter = sessions::annotated(6, "vote", RequestKind::Election, "order 7");
+    let enter = SessionCommand { lease: LeaseId(7), epoch: 1, action: SessionAction::Enter(enter) };
+    let join = Join { label: "order 8".to_owned(), ..Join::new(bytes("other"), LeaseId(7)) };
+    [("28-session-annotated-enter", Command::Session(enter)), ("35-labelled-join", claimed(join))]
+}
+
+#[test]
+fn places_and_a_row_of_the_history_with_labels() {
+    let mut member = holdfast_state_machine::testing::Member::new();
+    member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
+    member.ok(session_commands().remove(0).1);
+    annotated().into_iter().for_each(|(_, command)| _ = member.ok(command));
+    let places = member.machine.image().flatten().filter(|(key, _)| key[0] == b'h');
+    let mut written = Lines::from_iter(places.map(|(_, value)| ("h-value".to_owned(), value)));
+    let mut add = |member: &holdfast_state_machine::testing::Member, table: &str| {
+        let mut collect = |_: &[u8], value: &[u8]| {
+            written.push((format!("{table}-value"), value.to_vec()));
+            true
+        };
+        member.engine.scan(table.as_bytes(), &mut collect).expect("scanned");
+    };
+    add(&member, "i");
+    let forced = Some(Force { by: "ops".to_owned(), reason: "stuck".to_owned() });
+    member.ok(Command::Release(Release { forced, ..Release::new(bytes("other"), 3) }));
+    add(&member, "e");
+    add(&member, "f");
+    assert_eq!(written.len(), 5);
+    compare("stored_labels.txt", &written);
 }
 
 fn numbered(slot: u16, op: KvWrite) -> Command {

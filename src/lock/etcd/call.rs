@@ -23,7 +23,7 @@ use holdfast_base::types::LeaseId;
 use holdfast_fairness::budget::CallMemory;
 use holdfast_node::{Caller, Node};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{Command, Join, Principal, Rejection, Reply};
+use holdfast_state_machine::{ANNOTATIONS_SINCE, Command, Join, Principal, Rejection, Reply};
 
 /// The pause between two attempts to undo a call.
 const UNDO_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -43,6 +43,7 @@ pub struct Request {
     /// The client's name and address. Each is empty if it is unknown.
     pub owner: String,
     pub client: String,
+    pub label: String,
     /// When the call must give up, so that the caller receives the response in time.
     pub until: Option<Instant>,
     /// Kept until the call is undone, so that cancelled calls count against the client budget, too.
@@ -164,7 +165,10 @@ impl Call {
         let shared_by = (self.request.name.clone(), lease, hold);
         let shared = self.claim.insert(self.claims.share(shared_by, || self.node.new_claim()));
         let claim = shared.claim();
-        let command = Command::Join(Join { claim: Some(claim.clone()), ..join });
+        let has_labels = self.node.replica.supports(ANNOTATIONS_SINCE);
+        let label =
+            if has_labels { std::mem::take(&mut self.request.label) } else { String::new() };
+        let command = Command::Join(Join { claim: Some(claim.clone()), label, ..join });
         let applied = loop {
             let caller = &self.request.caller;
             match self.node.logins.propose_untimed_for(caller, command.clone()).await {

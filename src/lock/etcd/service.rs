@@ -27,8 +27,9 @@ use holdfast_grpc::{callers, deadline};
 static LEASE_ID: HeaderName = HeaderName::from_static("holdfast-lease-id");
 static LEASE_TTL: HeaderName = HeaderName::from_static("holdfast-lease-ttl");
 static FENCE: HeaderName = HeaderName::from_static("holdfast-fence");
-/// Request metadata: who asks, for listings and the history.
+/// Request metadata, for listings and the history: who asks, and for what.
 pub const OWNER: &str = "holdfast-owner";
+pub const LABEL: &str = "holdfast-label";
 /// Whether an Unlock has deleted a key.
 static RELEASED: HeaderName = HeaderName::from_static("holdfast-released");
 
@@ -127,11 +128,11 @@ pub async fn enter<T: Message>(
     let connection = Connection::from_extensions(request.extensions());
     let client = connection.peer_address();
     let until = deadline::wait_until(request.metadata(), request.extensions());
-    let owner = owner(request.metadata())?;
+    let (owner, label) = (text(request.metadata(), OWNER)?, text(request.metadata(), LABEL)?);
     let caller = callers::caller(&queues.node, request.metadata()).await.map_err(as_unknown)?;
     let (name, lease, value) = read(request.into_inner());
     let (lease, memory) = (LeaseId(lease), connection.memory.clone());
-    let enter = call::Request { caller, name, lease, value, owner, client, until, memory };
+    let enter = call::Request { caller, name, lease, value, owner, client, label, until, memory };
     let (granted, undo) =
         super::lock(queues, enter).await.map_err(|it| enter_error(it, expired))?;
     let mut metadata = MetadataMap::new();
@@ -156,8 +157,8 @@ fn enter_error(failure: EnterFailure, expired: Refusal) -> Status {
     }
 }
 
-/// Empty if the caller names none.
-fn owner(metadata: &MetadataMap) -> Result<String, Status> {
-    let owner = metadata.as_ref().get(OWNER).map(|it| String::from_utf8_lossy(it.as_bytes()));
-    checked_text(OWNER, owner.unwrap_or_default().into_owned())
+/// Empty if the caller sends none.
+fn text(metadata: &MetadataMap, key: &'static str) -> Result<String, Status> {
+    let text = metadata.as_ref().get(key).map(|it| String::from_utf8_lossy(it.as_bytes()));
+    checked_text(key, text.unwrap_or_default().into_owned())
 }

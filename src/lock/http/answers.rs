@@ -55,7 +55,8 @@ pub fn asked(request: Option<&ReleaseRequest>) -> Value {
 pub fn busy(node: &Node, queue: &NotGranted) -> Problem {
     let holder = queue.holder.as_ref().map(|holder| {
         let place = wire_place(node, holder, 0, queue.now);
-        json!({"owner": place.owner, "token": place.token, "held_seconds": place.held_ms / 1000})
+        let held_seconds = place.held_ms / 1000;
+        json!({"owner": place.owner, "label": place.label, "token": place.token, "held_seconds": held_seconds})
     });
     let busy = Problem::new(StatusCode::CONFLICT, "busy", "the lock was not granted in time");
     busy.with("holder", holder).with("ahead", queue.ahead)

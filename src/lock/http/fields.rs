@@ -159,12 +159,14 @@ impl Fields {
             "ttl_seconds",
             "wait_seconds",
             "owner",
+            "label",
             "shared",
             "limit",
             "weight",
             "request_id",
             "keep_place_seconds",
             "value",
+            "kind",
             "once",
             "attempts",
             "retention_seconds",
@@ -172,6 +174,7 @@ impl Fields {
         let name = self.text("name", 1..=MAX_NAME_BYTES)?;
         let name = name.ok_or_else(|| Problem::bad_request("name is missing"))?;
         let owner = self.text("owner", 0..=MAX_TEXT_BYTES)?.unwrap_or_default();
+        let label = self.text("label", 0..=MAX_TEXT_BYTES)?.unwrap_or_default();
         let request_id = self.text("request_id", MIN_REQUEST_ID_BYTES..=MAX_TEXT_BYTES)?;
         let ttl_seconds = self.count("ttl_seconds", u32::MAX)?.unwrap_or(DEFAULT_TTL_SECONDS);
         let wait = self.seconds("wait_seconds", MAX_WAIT_SECONDS)?;
@@ -182,14 +185,23 @@ impl Fields {
         let (weight, limit) = self.share()?;
         let once = self.plan(&name)?;
         let value = self.text("value", 0..=MAX_VALUE_BYTES)?;
-        let is_candidate = value.is_some();
+        let read = |value: &Value| match value.as_str()? {
+            "lock" => Some(false),
+            "election" => Some(true),
+            _ => None,
+        };
+        let is_candidate =
+            self.get("kind", r#""lock" or "election""#, read)?.unwrap_or(value.is_some());
         let value = match once {
             Some(_) => Bytes::from_static(LOCK_VALUE.as_bytes()),
             None => value.unwrap_or_default().into(),
         };
         let want = Want { name: name.into(), weight, limit, value };
         let ttl_seconds = ttl_seconds.into();
-        Ok((Wish { want, owner, client, ttl_seconds, wait, keep, is_candidate, once }, request_id))
+        Ok((
+            Wish { want, owner, label, client, ttl_seconds, wait, keep, is_candidate, once },
+            request_id,
+        ))
     }
 
     fn plan(&self, name: &str) -> Result<Option<Plan>, Problem> {
@@ -200,7 +212,7 @@ impl Fields {
             });
         };
         let shared = self.flag("shared")?.then_some("shared");
-        if let Some(field) = shared.or(given(&["limit", "value"])) {
+        if let Some(field) = shared.or(given(&["limit", "value", "kind"])) {
             return Err(Problem::bad_request(format!("once cannot be combined with {field}")));
         }
         let read = |value: &Value| match value.as_str() {

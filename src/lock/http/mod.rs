@@ -116,6 +116,7 @@ impl Locks {
         let connection = Connection::from_extensions(request.extensions());
         self.admit(verb, &request, &connection).await?;
         callers::set_certificate_user(&mut request);
+        callers::note_old_token(&self.node, &request);
         let (head, body) = request.into_parts();
         let max_bytes = if verb == Verb::Renew { body::MAX_RENEWAL_BYTES } else { body::MAX_BYTES };
         let fields = Fields::parse(&body::read(body, max_bytes, &connection.memory).await?)?;

@@ -12,7 +12,7 @@ use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_node::Caller;
 use holdfast_node::Node;
 use holdfast_state_machine::Right;
-use holdfast_state_machine::{ForcedRelease, QueueKey, ReleaseRequest};
+use holdfast_state_machine::{ForcedRelease, PastPlace, QueueKey, ReleaseRequest, RequestKind};
 
 /// Lists end at this size, so that a response stays below the 4 MiB that gRPC clients accept by default. The rest
 /// is for the header and the framing of a thousand items.
@@ -127,11 +127,11 @@ pub fn wire_update(node: &Node, update: Update, reader: &Caller) -> pb::WatchRes
 
 /// A key in the queue with `ahead` others before it.
 pub fn wire_place(node: &Node, key: &QueueKey, ahead: usize, now: Timestamp) -> pb::Place {
-    let label = key.info.as_ref();
-    let registration = label.and_then(|label| label.registration.as_ref());
-    let label = label.filter(|_| !registration.is_some_and(|it| it.is_retroactive));
-    let joined_at = label.map(|label| label.joined_at);
-    let granted_at = label.and_then(|label| label.granted_at);
+    let info = key.info.as_ref();
+    let registration = info.and_then(|info| info.registration.as_ref());
+    let info = info.filter(|_| !registration.is_some_and(|it| it.is_retroactive));
+    let joined_at = info.map(|info| info.joined_at);
+    let granted_at = info.and_then(|info| info.granted_at);
     let waited = joined_at.map(|joined| granted_at.unwrap_or(now).since(joined));
     let held = granted_at.map(|granted| now.since(granted));
     let wall_ms = i64::try_from(node.clock().wall_ms()).unwrap_or(i64::MAX);
@@ -143,16 +143,16 @@ pub fn wire_place(node: &Node, key: &QueueKey, ahead: usize, now: Timestamp) -> 
         token: key.record.create_revision(),
         lease: key.record.lease().0,
         live: key.attached,
-        inferred: label.is_none(),
-        owner: label.map(|label| label.owner.clone()).unwrap_or_default(),
-        client: label.map(|label| label.client.clone()).unwrap_or_default(),
+        inferred: info.is_none(),
+        owner: info.map(|info| info.owner.clone()).unwrap_or_default(),
+        client: info.map(|info| info.client.clone()).unwrap_or_default(),
         ttl_seconds: key.lease.map_or(0, |(ttl_seconds, _)| ttl_seconds),
         left_ms: key.lease.map_or(0, |(_, deadline)| whole_ms(deadline.since(now))),
         waited_ms: waited.map_or(0, whole_ms),
         held_ms: held.map_or(0, whole_ms),
         held_since_unix_ms: held.map_or(0, |held| wall_ms.saturating_sub(whole_ms(held))),
-        asked: label
-            .and_then(|label| label.release_request.as_ref())
+        asked: info
+            .and_then(|info| info.release_request.as_ref())
             .map(|asked| wire_release_request(asked, now)),
         user: registration.map(|it| it.user.clone()).unwrap_or_default(),
         weight: share.map_or(1, |share| share.weight),
@@ -160,7 +160,34 @@ pub fn wire_place(node: &Node, key: &QueueKey, ahead: usize, now: Timestamp) -> 
         slot: share.map_or(key.holds.then_some(0), |share| share.slot),
         value: bytes::Bytes::copy_from_slice(value.unwrap_or_default()),
         value_omitted: Some(value.is_none()),
+        label: info.map(|info| info.annotation.label.clone()).unwrap_or_default(),
+        kind: wire_kind(key.kind()).into(),
         waits_for: (!key.missing_names.is_empty()).then(bytes::Bytes::new),
+    }
+}
+
+/// A place of the history, as far as it has the fields of a present one.
+pub(crate) fn wire_former_place(place: PastPlace) -> pb::Place {
+    let wait_end = place.granted_at.unwrap_or(place.ended_at);
+    pb::Place {
+        token: place.token,
+        owner: place.owner,
+        client: place.client,
+        user: place.user,
+        label: place.label,
+        weight: place.weight,
+        limit: place.limit,
+        waited_ms: whole_ms(wait_end.since(place.joined_at)),
+        held_ms: whole_ms(place.ended_at.since(wait_end)),
+        ..pb::Place::default()
+    }
+}
+
+pub fn wire_kind(kind: RequestKind) -> pb::Kind {
+    match kind {
+        RequestKind::Lock => pb::Kind::Lock,
+        RequestKind::Election => pb::Kind::Election,
+        RequestKind::Once => pb::Kind::Once,
     }
 }
 
@@ -196,5 +223,6 @@ fn wire_forced(forced: &ForcedRelease, now: Timestamp) -> pb::Forced {
         user: releaser.map(|it| it.user.clone()).unwrap_or_default(),
         by_client: releaser.map(|it| it.client.clone()).unwrap_or_default(),
         released: releaser.is_some_and(|it| !it.by_force),
+        label: forced.label.clone(),
     }
 }

@@ -15,6 +15,7 @@ use holdfast_node::Node;
 use holdfast_state_machine::{Command, Note, Right};
 
 const MAX_RECENT: usize = 50;
+const MAX_LOSSES: usize = 200;
 
 pub struct JournalService {
     pub node: Arc<Node>,
@@ -33,9 +34,13 @@ impl Journal for JournalService {
         let access = caller.access().map_err(holdfast_status)?;
         let read_at = node.reader.read_time().await.map_err(holdfast_status)?;
         let (_turn, began) = (self.searching.lock().await, node.clock().monotonic());
-        let found = node.recent_jobs(MAX_RECENT, |name| {
+        let is_wanted = |name: &[u8]| {
             name.starts_with(&request.prefix) && access.queue(Right::Read, name).is_ok()
-        });
+        };
+        let found = match request.only_losses {
+            true => node.replica.machine().recent_losses(MAX_LOSSES, is_wanted),
+            false => node.recent_jobs(MAX_RECENT, is_wanted),
+        };
         node.replica.give_way(began).await;
         check_auth_unchanged(node, &caller)?;
         let locks = found.into_iter().map(|(name, job)| pb::recent_response::Use {

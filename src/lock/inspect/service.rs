@@ -40,14 +40,20 @@ impl InspectorService {
     }
 
     /// The lock `name` as a survey shows it. `None` if it has no places any more.
-    fn summary(&self, name: &Bytes, read_at: Timestamp, reader: &Caller) -> Option<pb::Lock> {
+    fn summary(
+        &self,
+        name: &Bytes,
+        read_at: Timestamp,
+        reader: &Caller,
+        only_blocked: bool,
+    ) -> Option<pb::Lock> {
         let mut state = LockState::read_local(&self.node, name, SHOWN_HOLDERS - 1);
         state.now = state.now.max(read_at);
         let mut lock = wire_lock(&self.node, &state, reader);
-        lock.waiters.truncate(1);
+        lock.waiters.truncate(usize::from(!only_blocked));
         if lock.waiters.is_empty() && lock.waiting > 0 {
             let place = |(key, ahead)| wire_place(&self.node, &key, ahead, state.now);
-            lock.waiters.extend(survey::first_waiter(&self.node, name).map(place));
+            lock.waiters.extend(survey::first_waiter(&self.node, name, only_blocked).map(place));
         }
         for place in lock.holder.iter_mut().chain(&mut lock.holders).chain(&mut lock.waiters) {
             place.key = Bytes::new();
@@ -88,6 +94,7 @@ impl Inspector for InspectorService {
         let query = SurveyQuery {
             prefix: request.prefix,
             by_wait,
+            only_blocked: request.only_blocked,
             after,
             max_locks,
             search: search.clone(),
@@ -101,7 +108,7 @@ impl Inspector for InspectorService {
         let (mut locks, mut matches) = (Vec::new(), Vec::new());
         let (mut used_bytes, mut taken) = (searched_until.len(), 0);
         for (_, name) in &survey.page {
-            let lock = self.summary(name, read_at, &caller);
+            let lock = self.summary(name, read_at, &caller, request.only_blocked);
             let is_searched = lock.is_some() && !search.is_empty();
             let found = is_searched.then(|| self.first_match(name, &search, read_at));
             used_bytes += lock.as_ref().map_or(0, Message::encoded_len);
@@ -217,6 +224,7 @@ pub(crate) fn wire_past_place(
         owner: place.owner,
         client: place.client,
         user: place.user,
+        label: place.label,
         weight: place.weight,
         limit: place.limit,
         slot: place.granted_at.map(|_| place.slot.unwrap_or(0)),

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use holdfast_node::Node;
-use holdfast_state_machine::{Machine, QueueKey};
+use holdfast_state_machine::{MAX_EXAMINED_WAITERS, Machine, QueueKey, QueueSize};
 
 const QUEUES_PER_STEP: usize = 512;
 /// A search looks up each queue entry, and the web UI repeats it. These limits are stated in the proto.
@@ -25,6 +25,8 @@ pub type SurveyPosition = (i64, Bytes);
 pub struct SurveyQuery {
     pub prefix: Bytes,
     pub by_wait: bool,
+    /// Standbys do not count as first waiters, and only the locks with a first waiter count.
+    pub only_blocked: bool,
     /// The page begins after this position.
     pub after: Option<SurveyPosition>,
     pub max_locks: usize,
@@ -55,6 +57,7 @@ impl Search {
         entries.into_iter().zip(0..).find(|(entry, _)| {
             entry.info.as_ref().is_some_and(|info| {
                 self.is_in(info.owner.as_bytes())
+                    || self.is_in(info.annotation.label.as_bytes())
                     || info.registration.as_ref().is_some_and(|it| self.is_in(it.user.as_bytes()))
                     // Any number would otherwise match some ports.
                     || info.client.starts_with(&self.lowercase)
@@ -95,11 +98,24 @@ pub fn first_match(node: &Node, name: &[u8], search: &[u8]) -> Option<(QueueKey,
     Search::new(search)?.entry_in(&node.replica.machine(), name)
 }
 
-/// The first place of the queue `name` that does not have its turn, and the number of places before it.
-pub fn first_waiter(node: &Node, name: &[u8]) -> Option<(QueueKey, usize)> {
+/// The first waiter of the queue `name`, and the number of places before it.
+pub fn first_waiter(node: &Node, name: &[u8], only_blocked: bool) -> Option<(QueueKey, usize)> {
     let machine = node.replica.machine();
     let (_, size) = machine.queue_sizes(Bound::Included(name)).next()?;
-    Some((machine.place_at(name, size?.first_waiter?)?, size?.turns))
+    let (token, ahead) = find_waiter(&machine, name, size?, only_blocked)?;
+    Some((machine.place_at(name, token)?, ahead))
+}
+
+fn find_waiter(
+    machine: &Machine,
+    name: &[u8],
+    size: QueueSize,
+    only_blocked: bool,
+) -> Option<(i64, usize)> {
+    match only_blocked {
+        true => machine.first_blocked(name, size),
+        false => Some((size.first_waiter?, size.turns)),
+    }
 }
 
 struct Scan {
@@ -136,6 +152,14 @@ impl Scan {
             }
             visited = Some(name);
             let Some(size) = size.filter(|_| is_visible(name)) else { continue };
+            let first_waiter = find_waiter(machine, name, size, query.only_blocked);
+            if query.only_blocked {
+                let end = first_waiter.map_or(size.length, |(_, ahead)| ahead);
+                searched += (end - size.turns).min(MAX_EXAMINED_WAITERS);
+                if first_waiter.is_none() {
+                    continue;
+                }
+            }
             if let Some(search) = search {
                 let entries = size.length.min(MAX_SEARCHED_PER_LOCK);
                 searched += entries;
@@ -151,7 +175,7 @@ impl Scan {
             survey.contended += usize::from(size.first_waiter.is_some());
             survey.holders += size.turns;
             survey.waiters += size.length - size.turns;
-            let rank = size.first_waiter.filter(|_| query.by_wait).unwrap_or(i64::MAX);
+            let rank = first_waiter.filter(|_| query.by_wait).map_or(i64::MAX, |(token, _)| token);
             // Names ascend, so with an equal rank this lock is behind those that were found before.
             let is_full = best.len() > query.max_locks;
             if is_full && best.peek().is_some_and(|(worst, _)| *worst <= rank)

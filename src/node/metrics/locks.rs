@@ -19,7 +19,8 @@ use holdfast_base::metrics::{Buckets, Counter, Histogram};
 use holdfast_base::sync::locked;
 use holdfast_base::types::Timestamp;
 use holdfast_state_machine::{
-    Command, CommandEntry, Machine, Origin, Outcome, PlaceChange, PlaceRole, Rejection, queue_name,
+    Command, CommandEntry, Machine, Origin, Outcome, PlaceChange, PlaceRole, Rejection,
+    RequestKind, queue_name,
 };
 
 /// An upper bound on the calls of one process, which numbers them from a random start.
@@ -65,7 +66,7 @@ pub(crate) struct LockLedger {
 struct Ages {
     holders: Times,
     waiters: Times,
-    /// The keys of the waiters in elections, and the times of all other waiters.
+    /// The keys of the standbys, and the times of all other waiters.
     standbys: BTreeSet<Bytes>,
     blocked: Times,
 }
@@ -101,7 +102,9 @@ impl Ages {
     fn add(&mut self, machine: &Machine, key: &Bytes, (role, since): (PlaceRole, Timestamp)) {
         self.of(role).add(since);
         match role {
-            PlaceRole::Waits if machine.is_candidate(key) => _ = self.standbys.insert(key.clone()),
+            PlaceRole::Waits if machine.kind_of(key) != RequestKind::Lock => {
+                _ = self.standbys.insert(key.clone())
+            }
             PlaceRole::Waits => self.blocked.add(since),
             PlaceRole::Holds => {}
         }
@@ -165,8 +168,9 @@ impl LockLedger {
     pub fn on_entry(&self, machine: &Machine, entry: &CommandEntry, outcome: &Outcome) {
         let is_own = entry.origin.member == self.first_call.member
             && entry.origin.call.wrapping_sub(self.first_call.call) < MAX_CALLS_OF_PROCESS;
-        if is_own && matches!(outcome.reply, Err(Rejection::StaleFence { .. })) {
+        if is_own && let Err(Rejection::StaleFence { token }) = outcome.reply {
             self.refused_fences.increment();
+            AppliedEntry::new(machine, entry, outcome).log_stale_write(token);
         }
         // A new cluster version registers places that exist already.
         let counts_events = is_own && !matches!(entry.command, Command::RaiseVersion(_));
@@ -247,7 +251,7 @@ impl Node {
         ledger.meters.iter().zip(ledger.counts(self.cluster_time())).collect()
     }
 
-    /// For each prefix, the longest wait of a client that is no standby of an election.
+    /// For each prefix, the longest wait of a client that is no standby.
     pub fn longest_blocked(&self) -> Vec<Duration> {
         let now = self.cluster_time();
         locked(&self.locks.ages).iter().map(|ages| ages.blocked.oldest(now)).collect()

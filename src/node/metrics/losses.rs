@@ -53,6 +53,7 @@ pub(super) struct EndedHold<'a> {
     /// `None` if its own user has revoked its lease.
     pub loss: Option<Loss>,
     owner: &'a str,
+    label: &'a str,
     client: &'a str,
     token: Option<i64>,
     held_for: Duration,
@@ -94,6 +95,7 @@ impl<'a> AppliedEntry<'a> {
                     name: queue_name(key).unwrap_or_default(),
                     loss,
                     owner: &holder.names.owner,
+                    label: holder.label(),
                     client: &holder.names.client,
                     token: replaced.find(|it| it.key() == &key[..]).map(Record::create_revision),
                     held_for: machine.now().since(since),
@@ -112,6 +114,7 @@ impl<'a> AppliedEntry<'a> {
                 GiveUpCause::Watchdog => Loss::Watchdog,
             }),
             owner: &place.owner,
+            label: &place.label,
             client: &place.client,
             token: Some(hold.token),
             held_for: place.ended_at.since(place.granted_at.unwrap_or(place.ended_at)),
@@ -184,6 +187,7 @@ impl<'a> AppliedEntry<'a> {
 
     fn log_hold(&self, hold: &EndedHold<'_>) {
         let (lock, owner) = (escaped(hold.name), escaped(hold.owner.as_bytes()));
+        let label = (!hold.label.is_empty()).then(|| escaped(hold.label.as_bytes()));
         // The log hides fields that are called tokens.
         let (client, fence) = (hold.client, hold.token);
         let [by_user, by_client] = self.caller();
@@ -191,6 +195,7 @@ impl<'a> AppliedEntry<'a> {
             tracing::info!(
                 lock,
                 owner,
+                label,
                 client,
                 fence,
                 by_user,
@@ -208,6 +213,7 @@ impl<'a> AppliedEntry<'a> {
             cause = LOSS_NAMES[loss as usize],
             reason,
             owner,
+            label,
             client,
             fence,
             held_ms = hold.held_for.as_millis() as u64,
@@ -215,6 +221,20 @@ impl<'a> AppliedEntry<'a> {
             by_user,
             by_client,
             "a holder lost its lock"
+        );
+    }
+
+    /// Names the lock of a refused write. If its holder had released it, no loss does.
+    pub fn log_stale_write(&self, fence: i64) {
+        let Command::Write(write) = self.command else { return };
+        let lock = write.all_fences().find(|it| it.token == fence).map(|it| escaped(&it.name));
+        let [user, peer] = self.caller();
+        tracing::warn!(
+            lock,
+            fence,
+            user,
+            peer,
+            "a write was refused, because its lock is no longer held"
         );
     }
 

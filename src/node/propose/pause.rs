@@ -235,7 +235,7 @@ impl Proposer {
             }
             let (name, value) = (name.clone(), Bytes::new());
             let wants = vec![Want { name, weight: GUARD_WEIGHT, limit: GUARD_WEIGHT, value }];
-            let enter = Enter { id: GUARD_ID, wants, only_if_free: false, plain_keys: false };
+            let enter = Enter::new(GUARD_ID, wants);
             match propose(SessionAction::Enter(enter)).await?.reply {
                 Ok(_) | Err(Rejection::Session(SessionRejection::IdInUse)) => break,
                 Err(Rejection::Session(SessionRejection::Ended)) => {

@@ -12,8 +12,12 @@ use super::flags;
 use super::value::normalize_bool;
 
 /// Variables of the CLI, which often share a member's environment.
-const CLI_VARIABLES: [&str; 3] =
-    ["HOLDFAST_ENDPOINT_ORDER", "HOLDFAST_PASSWORD_FILE", "HOLDFAST_SNAPSHOT_NO_HISTORY"];
+const CLI_VARIABLES: [&str; 4] = [
+    "HOLDFAST_ENDPOINT_ORDER",
+    "HOLDFAST_LABEL",
+    "HOLDFAST_PASSWORD_FILE",
+    "HOLDFAST_SNAPSHOT_NO_HISTORY",
+];
 /// Our image lists in this variable where the images of etcd keep their data. It has none of these folders, so one that
 /// exists was mounted. On a host they prove nothing, because etcd may be installed beside Holdfast.
 pub(crate) const ETCD_FOLDERS: &str = "HOLDFAST_ETCD_FOLDERS";

@@ -7,7 +7,7 @@
 //! | command | forms |
 //! | --- | --- |
 //! | `Write` | `Put`, `DeleteRange` or `Txn`; `Fenced` with fences; `WriteFrom` with an address; `FencedShared` with shared fences; `Numbered` |
-//! | `Join` | `JoinWithClaim`; `Enqueue` or `Join` without a claim |
+//! | `Join` | `JoinWithClaim`; `Enqueue` or `Join` without a claim; `LabelledJoin` |
 //! | `Release` | `ReleaseFrom`; `Release` without an address |
 //! | `LeaseRevoke`, `Unlock`, `Leave`, `ReleaseHold` | `Ending`; the form of the same name without an address |
 //! | `LeaseGrant` | `LeaseGrant`; `LeaseGrantForLock` |
@@ -21,11 +21,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    ACCOUNTS_SINCE, AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, Command,
-    DROP_TOMBSTONES_SINCE, ENDINGS_SINCE, Enter, ExpiredLease, Fence, Force, GivenUpHold, Join,
-    KvWrite, LASTING_SESSIONS_SINCE, NOTES_SINCE, Note, OLDEST_LOGIN, OWNERS_SINCE, Proclaim,
-    RECEIPTS_SINCE, Relax, Release, ReleaseHold, RequestRelease, SESSIONS_SINCE, SessionAction,
-    SessionCommand, UNREPORTED_GRANTS_SINCE, Write, WriteNumber,
+    ACCOUNTS_SINCE, ANNOTATIONS_SINCE, AlarmAction, AlarmKind, Annotation, AuthChange, Claim,
+    ClusterVersion, Command, DROP_TOMBSTONES_SINCE, ENDINGS_SINCE, Enter, ExpiredLease, Fence,
+    Force, GivenUpHold, Join, KvWrite, LASTING_SESSIONS_SINCE, NOTES_SINCE, Note, OLDEST_LOGIN,
+    OWNERS_SINCE, Proclaim, RECEIPTS_SINCE, Relax, Release, ReleaseHold, RequestRelease,
+    SESSIONS_SINCE, SessionAction, SessionCommand, UNREPORTED_GRANTS_SINCE, Write, WriteNumber,
 };
 use holdfast_base::types::{LeaseId, MemberId};
 use holdfast_mvcc::{DeleteRange, Put, Txn};
@@ -121,6 +121,11 @@ enum StoredCommand<'a> {
         client: Cow<'a, str>,
         write: StoredWrite<'a>,
     },
+    LabelledJoin {
+        label: Cow<'a, str>,
+        claim: Cow<'a, Option<Claim>>,
+        join: JoinKind<'a>,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -194,6 +199,7 @@ enum StoredAction<'a> {
     RememberLogin { token_sha256: [u8; 32] },
     RememberLoginAt { token_sha256: [u8; 32], auth_revision: u64 },
     DetachUnreported { ids: Cow<'a, [u64]> },
+    AnnotatedEnter(Cow<'a, Enter>, Cow<'a, Annotation>),
 }
 
 impl Command {
@@ -249,6 +255,7 @@ impl StoredCommand<'_> {
             Self::Ending(Ending::Call { call: EndingCall::Crash { .. }, .. }) => 6,
             Self::Ending(_) => ENDINGS_SINCE,
             Self::Numbered { .. } => RECEIPTS_SINCE,
+            Self::LabelledJoin { .. } => ANNOTATIONS_SINCE,
         }
     }
 }
@@ -296,6 +303,7 @@ impl StoredAction<'_> {
             Self::RememberLogin { .. } => LASTING_SESSIONS_SINCE,
             Self::RememberLoginAt { .. } => ACCOUNTS_SINCE,
             Self::DetachUnreported { .. } => UNREPORTED_GRANTS_SINCE,
+            Self::AnnotatedEnter(..) => ANNOTATIONS_SINCE,
         }
     }
 }
@@ -415,6 +423,11 @@ impl<'a> StoredCommand<'a> {
             (None, None) => JoinKind::Enqueue(enqueue),
         };
         match (&join.claim, kind) {
+            (claim, kind) if !join.label.is_empty() => Self::LabelledJoin {
+                label: Borrowed(&join.label),
+                claim: Borrowed(claim),
+                join: kind,
+            },
             (Some(claim), join) => Self::JoinWithClaim { claim: Borrowed(claim), join },
             (None, JoinKind::Enqueue(enqueue)) => Self::Enqueue(enqueue),
             (None, JoinKind::Join(join)) => Self::Join(join),
@@ -442,7 +455,12 @@ impl<'a> From<&'a SessionAction> for StoredAction<'a> {
                 Self::Open { ttl_seconds, owner: owner.into(), client: client.into() }
             }
             SessionAction::Attach { ref client } => Self::Attach { client: client.into() },
-            SessionAction::Enter(ref enter) => Self::Enter(Borrowed(enter)),
+            SessionAction::Enter(ref enter) if enter.annotation == Annotation::NONE => {
+                Self::Enter(Borrowed(enter))
+            }
+            SessionAction::Enter(ref enter) => {
+                Self::AnnotatedEnter(Borrowed(enter), Borrowed(&enter.annotation))
+            }
             SessionAction::Leave { id } => Self::Leave { id },
             SessionAction::Relax(ref relax) => Self::Relax(Borrowed(relax)),
             SessionAction::Detach { ref unreported } if unreported.is_empty() => Self::Detach,
@@ -505,6 +523,11 @@ impl StoredCommand<'_> {
             Self::JoinWithClaim { claim, join } => {
                 Command::Join(Join { claim: Some(claim.into_owned()), ..join.into_join() })
             }
+            Self::LabelledJoin { label, claim, join } => Command::Join(Join {
+                label: label.into(),
+                claim: claim.into_owned(),
+                ..join.into_join()
+            }),
             Self::Withdraw { key, create_revision, claim } => {
                 let (key, claim) = (key.into_owned(), claim.into_owned());
                 Command::Withdraw { key, create_revision, claim }
@@ -607,6 +630,10 @@ impl StoredAction<'_> {
             }
             Self::Attach { client } => SessionAction::Attach { client: client.into() },
             Self::Enter(enter) => SessionAction::Enter(enter.into_owned()),
+            Self::AnnotatedEnter(enter, annotation) => SessionAction::Enter(Enter {
+                annotation: annotation.into_owned(),
+                ..enter.into_owned()
+            }),
             Self::Leave { id } => SessionAction::Leave { id },
             Self::Relax(relax) => SessionAction::Relax(relax.into_owned()),
             Self::Detach => SessionAction::DETACH,

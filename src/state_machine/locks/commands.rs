@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 use super::key::queue_name;
 use super::{
-    ForcedRelease, JoiningClient, PackedPlace, Place, PlaceInfo, ReleaseRequest, Releaser, Removal,
+    ANNOTATIONS_SINCE, ForcedRelease, JoiningClient, PackedPlace, Place, PlaceInfo, ReleaseRequest,
+    Releaser, Removal, RequestKind,
 };
 use crate::apply::Edit;
 use crate::{
@@ -54,10 +55,13 @@ impl Edit<'_> {
         lease_ttl_seconds: i64,
     ) -> Result<Enqueued, Rejection> {
         let Join { name, lease, value, rewrite, .. } = join;
+        let kind = if *rewrite { RequestKind::Election } else { RequestKind::Lock };
         let client = JoiningClient {
             owner: join.owner.as_deref().unwrap_or_default(),
             address: join.client.as_deref().unwrap_or_default(),
             owns_lease: join.owns_lease,
+            kind: (self.version.number >= ANNOTATIONS_SINCE).then_some(kind),
+            label: &join.label,
         };
         let existing = self.writer.get(&key);
         let created = existing.is_none();
@@ -222,6 +226,7 @@ impl Edit<'_> {
                 at: self.now,
                 releaser,
                 request: request.map(|(lease, share)| (lease, share.id)),
+                label: info.map(|info| info.label().to_owned()).unwrap_or_default(),
             };
             self.places.record_release(forced, *self.version, self.writer.batch());
         }

@@ -3,26 +3,26 @@
 //! From cluster version 2 on, each place that ends adds one numbered row to the replicated state. Compactions do not
 //! touch the rows. Old ones are removed by two rules:
 //!
-//! - a lock keeps its newest holders and, apart from them, its newest waiters. So a busy lock displaces only its own
-//!   rows, and waiters that give up displace no holders;
+//! - a lock keeps its newest rows of each [`Class`]. So a busy lock displaces only its own rows, waiters that give up
+//!   displace no holders, and short holds displace no losses;
 //! - beyond the limits for all locks together, the oldest row goes. From cluster version 4 on, that is the oldest row of
-//!   the user with the most, or an earlier one of the same lock.
+//!   the user with the most, or an earlier one of the same lock. From version 7 on, it is of that user's fullest share.
 //!
-//! A row has a hash of its lock's name in place of the name, which can be as long as a request. From cluster version
-//! 3 on, a head with the name and the holder's later notes precedes it: see [`Row`].
+//! A row has a hash of its lock's name in place of the name, which can be as long as a request. [`Row`] adds what came later.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::history_class::Class;
+use super::history_row::{Row, Times, set_exit_code, set_given_up};
 use super::{
-    ENDINGS_SINCE, GiveUpCause, GivenUpHold, LockHistory, OWNED_LEASES_SINCE, PackedPlace,
+    ANNOTATIONS_SINCE, ENDINGS_SINCE, GivenUpHold, LockHistory, OWNED_LEASES_SINCE, PackedPlace,
     PlaceInfo, PlaceRole, ReleaseRequest, Removal, queue_name,
 };
 use crate::apply::Edit;
-use crate::{Machine, NOTES_SINCE, OWNERS_SINCE};
-use holdfast_base::encoding;
+use crate::{Machine, OWNERS_SINCE};
 use holdfast_base::types::Timestamp;
 use holdfast_mvcc::Record;
 
@@ -32,7 +32,7 @@ pub const HISTORY_SINCE: u32 = 2;
 /// A place that has left its queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastPlace {
-    lock: NameHash,
+    pub(super) lock: NameHash,
     pub token: i64,
     pub owner: String,
     pub client: String,
@@ -49,6 +49,9 @@ pub struct PastPlace {
     /// holder gave up.
     pub ended_by: Option<EndedBy>,
     pub release_request: Option<ReleaseRequest>,
+    /// Stored in the head of its row.
+    #[serde(skip)]
+    pub label: String,
 }
 
 /// How a place has ended. The order is part of the stored format.
@@ -86,92 +89,54 @@ impl EndedBy {
 /// A place, and the exit code of its job.
 pub type PastJob = (PastPlace, Option<u8>);
 
-type NameHash = [u8; 16];
+pub(super) type NameHash = [u8; 16];
 
-/// The rows that share a limit: those of one lock that were granted, or were not.
-pub(super) type Group = (NameHash, bool);
-
-/// A stored row: an encoded [`PastPlace`], alone or after a head.
-///
-/// ```text
-/// WITH_HEAD, notes, the exit code, the length of the name, the name (none above 255 bytes)
-/// ```
-///
-/// The lowest bit of the notes is set if there is an exit code. The others are a [`GiveUpCause`], or zero.
-struct Row<'a> {
-    name: &'a [u8],
-    exit_code: Option<u8>,
-    given_up: Option<GiveUpCause>,
-    place: &'a [u8],
-}
-
-const WITH_HEAD: u8 = 2;
-const HAS_CODE: u8 = 1;
-
-impl Row<'_> {
-    fn split(row: &[u8]) -> Row<'_> {
-        if let [WITH_HEAD, notes, code, length, rest @ ..] = row
-            && let Some((name, place)) = rest.split_at_checked(usize::from(*length))
-        {
-            let exit_code = (notes & HAS_CODE != 0).then_some(*code);
-            let given_up = GiveUpCause::ALL.into_iter().find(|cause| *cause as u8 == notes >> 1);
-            return Row { name, exit_code, given_up, place };
-        }
-        Row { name: &[], exit_code: None, given_up: None, place: row }
-    }
-
-    fn decode(&self) -> PastJob {
-        let mut place: PastPlace =
-            encoding::decode(self.place).expect("a row was encoded or checked");
-        if let Some(cause) = self.given_up {
-            // Commands of earlier releases show this end as a loss too.
-            place.end = End::Expired;
-            place.ended_by =
-                Some(EndedBy { reason: cause.name().to_owned(), ..EndedBy::default() });
-        }
-        (place, self.exit_code)
-    }
-
-    /// Much cheaper than [`Row::decode`].
-    fn token(&self) -> i64 {
-        let start: (NameHash, i64) =
-            encoding::decode_start(self.place).expect("a row was encoded or checked");
-        start.1
-    }
-}
+/// The rows that share a limit: those of one lock and class.
+pub(super) type Group = (NameHash, Class);
 
 impl PastPlace {
-    fn group(&self) -> Group {
-        (self.lock, self.granted_at.is_some())
+    /// Whether it held the lock, and that ended against its client's will. Many clients release by revoking their lease.
+    pub fn is_loss(&self) -> bool {
+        let is_other_user = |by: &EndedBy| !by.user.is_empty() && by.user != self.user;
+        self.granted_at.is_some()
+            && match self.end {
+                End::Released | End::Abandoned => false,
+                End::Revoked => {
+                    !self.user.is_empty() && self.ended_by.as_ref().is_some_and(is_other_user)
+                }
+                End::Expired
+                | End::Forced
+                | End::ReleasedByOther
+                | End::Deleted
+                | End::Detached => true,
+            }
     }
-}
-
-/// Checks a stored row. Returns its group and its user.
-pub(super) fn check_row(row: &[u8]) -> Result<(Group, String), String> {
-    encoding::decode(Row::split(row).place).map(|place: PastPlace| (place.group(), place.user))
 }
 
 impl LockHistory {
     pub(crate) fn note_exit(&mut self, name: &[u8], token: i64, user: &str, code: u8) {
         if let Some(number) = self.find_hold(name, token, user, |(_, code)| code.is_none()) {
-            let row = self.row_mut(number);
-            row[1] |= HAS_CODE;
-            row[2] = code;
+            set_exit_code(self.row_mut(number), code);
+            if code != 0 {
+                self.reclassify(number, Class::Failure);
+            }
         }
     }
 
     /// Turns the release of `hold` by `user` into a loss, and returns its place. `None` if there is no such release.
     pub(super) fn note_given_up(&mut self, hold: &GivenUpHold, user: &str) -> Option<PastPlace> {
-        let row = self.row_mut(self.find_release(hold, user)?);
-        row[1] |= (hold.cause as u8) << 1;
-        Some(Row::split(row).decode().0)
+        let number = self.find_release(hold, user)?;
+        set_given_up(self.row_mut(number), hold.cause);
+        let place = self.place(number);
+        self.reclassify(number, Class::Failure);
+        Some(place)
     }
 
     fn find_release(&self, hold: &GivenUpHold, user: &str) -> Option<u64> {
         self.find_hold(&hold.name, hold.token, user, |(place, _)| place.end == End::Released)
     }
 
-    /// The number of the newest wanted row of this hold, among those that have a head for notes.
+    /// The number of a wanted row of this hold, among those that have a head for notes. It is the newest of its class.
     fn find_hold(
         &self,
         name: &[u8],
@@ -179,12 +144,30 @@ impl LockHistory {
         user: &str,
         is_wanted: fn(&PastJob) -> bool,
     ) -> Option<u64> {
-        self.numbers((name_hash(name), true)).rfind(|number| {
-            let bytes = self.row(*number);
-            let row = Row::split(bytes);
-            let job = (bytes[0] == WITH_HEAD && row.token() == token).then(|| row.decode());
-            job.is_some_and(|job| job.0.user == user && is_wanted(&job))
-        })
+        let lock = name_hash(name);
+        Class::HOLDS.into_iter().flat_map(|class| self.numbers((lock, class)).rev()).find(
+            |number| {
+                let row = Row::split(self.row(*number));
+                let job = (row.has_head && row.times().token == token).then(|| row.decode());
+                job.is_some_and(|job| job.0.user == user && is_wanted(&job))
+            },
+        )
+    }
+
+    pub(super) fn place(&self, number: u64) -> PastPlace {
+        Row::split(self.row(number)).decode().0
+    }
+
+    /// The rows of one lock and class that have ended at `since` or later, with their numbers, newest first.
+    pub(super) fn ended_since(
+        &self,
+        name: &[u8],
+        class: Class,
+        since: Timestamp,
+    ) -> impl Iterator<Item = (u64, Times<'_>)> {
+        let numbers = self.numbers((name_hash(name), class)).rev();
+        let rows = numbers.map(|number| (number, Row::split(self.row(number)).times()));
+        rows.take_while(move |(_, times)| times.ended_at >= since)
     }
 }
 
@@ -244,16 +227,16 @@ impl Edit<'_> {
             end,
             ended_by,
             release_request: info.release_request,
+            label: info.annotation.label,
         };
-        let has_shares = self.version.number >= OWNERS_SINCE;
-        self.places.history.add(place.group(), &place.user, has_shares, |row| {
-            if self.version.number >= NOTES_SINCE {
-                let length = u8::try_from(name.len()).unwrap_or(0);
-                row.extend([WITH_HEAD, 0, 0, length]);
-                row.extend_from_slice(&name[..length.into()]);
-            }
-            encoding::append(&place, row);
-        });
+        let version = *self.version;
+        let class = match version.number >= ANNOTATIONS_SINCE {
+            true => Class::of(&place),
+            false => Class::before_version_7(&place),
+        };
+        let write = |row: &mut Vec<u8>| Row::write(row, name, &place, class, version);
+        let has_shares = version.number >= OWNERS_SINCE;
+        self.places.history.add((place.lock, class), &place.user, has_shares, write);
     }
 }
 
@@ -294,11 +277,24 @@ impl Machine {
         rows.take(limit).map(|row| (row.name.to_vec(), row.decode())).collect()
     }
 
+    /// The last `limit` holds that were lost, among the wanted names.
+    pub fn recent_losses(
+        &self,
+        limit: usize,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Vec<(Vec<u8>, PastJob)> {
+        let rows = self.places.history.holders().map(Row::split);
+        let rows = rows.filter(|row| row.class.is_none_or(|class| class == Class::Failure));
+        let rows = rows.filter(|row| !row.name.is_empty() && is_wanted(row.name));
+        let jobs = rows.map(|row| (row.name, row.decode())).filter(|(_, job)| job.0.is_loss());
+        jobs.take(limit).map(|(name, job)| (name.to_vec(), job)).collect()
+    }
+
     /// As [`Machine::past_places`], with exit codes.
     pub fn past_jobs(&self, name: &[u8]) -> Vec<PastJob> {
         let (history, lock) = (&self.places.history, name_hash(name));
-        let mut numbers =
-            Vec::from_iter(history.numbers((lock, false)).chain(history.numbers((lock, true))));
+        let numbers = Class::ALL.into_iter().flat_map(|class| history.numbers((lock, class)));
+        let mut numbers = Vec::from_iter(numbers);
         numbers.sort_unstable();
         let decode = |number: &u64| Row::split(history.row(*number)).decode();
         numbers.iter().rev().map(decode).collect()

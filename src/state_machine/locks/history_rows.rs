@@ -5,7 +5,7 @@
 //! which the newest chunk states. A new chunk takes the key of a deleted one, because the engine keeps emptied pages.
 //!
 //! Loading cannot repeat the removal of a row of the largest user, after which the first rule would also spare earlier
-//! rows. So such a removal stores all chunks that keep removed rows.
+//! rows. So such a removal stores all chunks that keep removed rows, and so does a row that changes its class.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,16 +13,15 @@ use std::ops::Range;
 
 use serde_bytes::Bytes;
 
-use super::history::{Group, check_row};
+use super::history::Group;
+use super::history_class::Class;
+use super::history_row::{Row, set_class};
 use super::history_users::{HistoryUsers, UserName};
 use crate::tables::Layout;
 use crate::{Fault, Pair, codec, schema};
 use holdfast_base::encoding;
 use holdfast_sled_store::Batch;
 
-/// The limits of one lock.
-const MAX_HOLDERS: usize = 100;
-const MAX_WAITERS: usize = 50;
 /// The limits of all locks together. The size is that of the encoded rows.
 const MAX_ROWS: usize = 20_000;
 const MAX_BYTES: usize = 4 << 20;
@@ -122,7 +121,7 @@ impl LockHistory {
             history.chunks.insert(number, Chunk::new(key, rows.len()));
             for (position, row) in rows {
                 history.next_number = number * CHUNK_ROWS + u64::from(position);
-                let (group, user) = check_row(row).map_err(corrupt)?;
+                let (group, user) = Row::split(row).check().map_err(corrupt)?;
                 history.push(group, &user, |bytes| bytes.extend_from_slice(row));
             }
             while let Some((_, group)) = history.oldest().filter(|(first, _)| *first < oldest) {
@@ -187,7 +186,8 @@ impl LockHistory {
     /// The rows of granted places, newest first.
     pub(super) fn holders(&self) -> impl Iterator<Item = &[u8]> {
         self.chunks.values().rev().flat_map(|chunk| {
-            let granted = chunk.rows.iter().rev().filter(|(_, (_, was_granted), ..)| *was_granted);
+            let granted =
+                chunk.rows.iter().rev().filter(|(_, (_, class), ..)| *class != Class::Waiter);
             granted.map(|(.., range)| &chunk.bytes[range.clone()])
         })
     }
@@ -213,7 +213,29 @@ impl LockHistory {
         }
     }
 
-    /// The group of the oldest row of the largest user that has more than the newest row.
+    /// Moves a row to another class, unless it is from before classes. If that is full, its oldest row goes.
+    pub(super) fn reclassify(&mut self, number: u64, class: Class) {
+        let Some(former) = Row::split(self.row(number)).class.filter(|it| *it != class) else {
+            return;
+        };
+        set_class(self.row_mut(number), class);
+        let chunk = self.chunks.get_mut(&(number / CHUNK_ROWS)).expect("a row has its chunk");
+        let position = chunk.find(number);
+        let (_, group, user, range) = &mut chunk.rows[position];
+        let (lock, weight) = (group.0, range.len().max(MIN_WEIGHT));
+        group.1 = class;
+        self.users.add(user, class, number, weight);
+        self.users.remove(user.clone(), former, number, weight);
+        let numbers = self.groups.get_mut(&(lock, former)).expect("a row has its group");
+        numbers.retain(|other| *other != number);
+        if numbers.is_empty() {
+            self.groups.remove(&(lock, former));
+        }
+        self.join_group((lock, class), number);
+        self.changed.extend(std::mem::take(&mut self.stale));
+    }
+
+    /// The group of the first row that may make room, other than the newest row.
     fn group_of_largest_user(&self) -> Group {
         let number = self.users.oldest_rows().find(|number| number + 1 < self.next_number);
         let number = number.expect("there are two rows");
@@ -222,12 +244,7 @@ impl LockHistory {
     }
 
     /// Adds the newest row, within the limit of its group.
-    fn push(
-        &mut self,
-        group @ (_, was_granted): Group,
-        user: &str,
-        write: impl FnOnce(&mut Vec<u8>),
-    ) {
+    fn push(&mut self, group: Group, user: &str, write: impl FnOnce(&mut Vec<u8>)) {
         let (number, next_key) =
             (self.next_number, (self.chunks.len() + self.emptied.len()) as u64);
         let new = || Chunk::new(self.free_keys.pop_first().unwrap_or(next_key), 0);
@@ -236,12 +253,17 @@ impl LockHistory {
         write(&mut chunk.bytes);
         let range = start..chunk.bytes.len();
         self.size_bytes += range.len();
-        let user = self.users.add(user, number, range.len().max(MIN_WEIGHT));
+        let user = self.users.add(user, group.1, number, range.len().max(MIN_WEIGHT));
         chunk.rows.push_back(((number % CHUNK_ROWS) as u8, group, user, range));
         (self.rows, self.next_number) = (self.rows + 1, number + 1);
+        self.join_group(group, number);
+    }
+
+    fn join_group(&mut self, group: Group, number: u64) {
         let numbers = self.groups.entry(group).or_default();
-        numbers.push_back(number);
-        if numbers.len() > if was_granted { MAX_HOLDERS } else { MAX_WAITERS } {
+        let older = numbers.iter().rposition(|other| *other < number);
+        numbers.insert(older.map_or(0, |position| position + 1), number);
+        if numbers.len() > group.1.max_rows() {
             self.remove_oldest(group);
         }
     }
@@ -256,7 +278,7 @@ impl LockHistory {
         }
         let chunk = self.chunks.get_mut(&(number / CHUNK_ROWS)).expect("a row has its chunk");
         let (user, size_bytes) = chunk.remove(number);
-        self.users.remove(user, number, size_bytes.max(MIN_WEIGHT));
+        self.users.remove(user, group.1, number, size_bytes.max(MIN_WEIGHT));
         self.rows -= 1;
         self.size_bytes -= size_bytes;
         if chunk.rows.is_empty() {

@@ -9,26 +9,32 @@
 //! - [`queue`]: the order of the places;
 //! - [`holders`]: which of them hold the lock;
 //! - [`places`], [`packed_place`]: what is stored about a place besides its key;
+//! - [`annotation`]: the kind and the label of a request;
 //! - [`cells`]: where the places of sessions are stored;
-//! - [`history`], [`history_rows`], [`history_users`]: the places that have left their queues;
+//! - [`history`], [`history_row`]: the places that have left their queues;
+//! - [`history_rows`], [`history_class`], [`history_users`]: which of those are kept;
 //! - [`endings`]: who has ended a place, and whether that was a loss;
 //! - [`longest_ttl`]: the longest TTL of recent locks, for backups;
 //! - [`rw_mutex`]: the keys of a recipe of etcd that block a lock too;
 //! - [`claims`]: how many calls depend on a key;
 //! - [`shares`]: the weights, limits and slots of places;
 //! - [`commands`], [`sessions`]: what entries do to queues;
-//! - [`queries`], [`requests`]: read-only queries.
+//! - [`queries`], [`requests`], [`obstacles`]: read-only queries.
 
+mod annotation;
 mod cells;
 mod claims;
 mod commands;
 mod endings;
 mod history;
+mod history_class;
+mod history_row;
 mod history_rows;
 mod history_users;
 mod holders;
 mod key;
 mod longest_ttl;
+mod obstacles;
 mod packed_place;
 mod places;
 mod queries;
@@ -39,12 +45,14 @@ mod rw_mutex;
 mod sessions;
 mod shares;
 
+pub use annotation::{ANNOTATIONS_SINCE, Annotation, RequestKind};
 pub use claims::{Claim, ReleaseHold};
 pub use commands::OWNED_LEASES_SINCE;
 pub use endings::{ENDINGS_SINCE, GiveUpCause, GivenUpHold, Removal, RemovalCause};
 pub use history::{End, EndedBy, HISTORY_SINCE, PastJob, PastPlace};
 pub use key::{names_lease, names_request, queue_key, queue_name, queue_range};
 pub use longest_ttl::LockTtl;
+pub use obstacles::{Blockage, MAX_EXAMINED_WAITERS, Waiter};
 pub use packed_place::{PackedPlace, PlaceRole};
 pub use places::{ForcedRelease, PlaceChange, PlaceInfo, ReleaseRequest, Releaser};
 pub use queries::{QueueKey, QueueSize};

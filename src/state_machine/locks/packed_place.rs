@@ -9,7 +9,9 @@ use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 
 use super::cells::Cell;
-use super::{OWNED_LEASES_SINCE, PlaceInfo, Registration, ReleaseRequest, Share};
+use super::{
+    Annotation, OWNED_LEASES_SINCE, PlaceInfo, Registration, ReleaseRequest, RequestKind, Share,
+};
 use crate::ClusterVersion;
 use crate::table::Row;
 use holdfast_base::types::{LeaseId, Timestamp};
@@ -46,16 +48,18 @@ const SHARES_TOKEN: u8 = 32;
 const HAS_TURN: u8 = 64;
 const IS_DETACHED: u8 = 128;
 
-/// The fields that an exclusive place has only if it was asked to release.
+/// The fields that an exclusive place has only if it has a label, or was asked to release.
 #[derive(Debug, Clone, PartialEq)]
 struct Rare {
     release_request: Option<Box<ReleaseRequest>>,
     weight: u32,
     limit: u32,
     shared_since: Option<i64>,
+    label: Option<Box<str>>,
 }
 
-static USUAL: Rare = Rare { release_request: None, weight: 1, limit: 1, shared_since: None };
+static USUAL: Rare =
+    Rare { release_request: None, weight: 1, limit: 1, shared_since: None, label: None };
 
 /// What follows from the queue and the key of a place. It is kept for statistics, and no rule depends on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +80,8 @@ pub struct ClientNames {
     pub owner: String,
     pub client: String,
     pub user: String,
+    /// Most places of a client have the same.
+    kind: Option<RequestKind>,
 }
 
 /// The names that places have, with the number of those places. It has no iterator, because the order would differ
@@ -88,7 +94,14 @@ pub(super) struct NamePool {
 
 impl NamePool {
     pub fn pack(&mut self, info: PlaceInfo, standing: Standing, cell: Option<Cell>) -> PackedPlace {
-        let PlaceInfo { owner, client, registration, share, .. } = info;
+        let PlaceInfo {
+            owner,
+            client,
+            registration,
+            share,
+            annotation: Annotation { kind, label },
+            ..
+        } = info;
         let flags = [
             (IS_GRANTED, info.granted_at.is_some()),
             (IS_REGISTERED, registration.is_some()),
@@ -106,10 +119,11 @@ impl NamePool {
             weight: share.map_or(1, |it| it.weight),
             limit: share.map_or(1, |it| it.limit),
             shared_since: share.and_then(|it| it.shared_since),
+            label: (!label.is_empty()).then(|| label.into()),
         };
         let slot = share.and_then(|it| it.slot);
         PackedPlace {
-            names: self.add(ClientNames { owner, client, user }),
+            names: self.add(ClientNames { owner, client, user, kind }),
             joined_at: info.joined_at,
             granted_at: info.granted_at.unwrap_or(info.joined_at),
             lease,
@@ -145,7 +159,7 @@ impl NamePool {
 
 impl PackedPlace {
     pub fn info(&self) -> PlaceInfo {
-        let ClientNames { owner, client, user } = ClientNames::clone(&self.names);
+        let ClientNames { owner, client, user, kind } = ClientNames::clone(&self.names);
         PlaceInfo {
             owner,
             client,
@@ -160,7 +174,20 @@ impl PackedPlace {
                 shares_token: self.shares_token(),
             }),
             share: self.share(),
+            annotation: Annotation { kind, label: self.label().to_owned() },
         }
+    }
+
+    pub fn label(&self) -> &str {
+        self.rare.as_ref().and_then(|rare| rare.label.as_deref()).unwrap_or_default()
+    }
+
+    pub(super) fn kind(&self) -> Option<RequestKind> {
+        self.names.kind
+    }
+
+    pub(super) fn joined_at(&self) -> Timestamp {
+        self.joined_at
     }
 
     fn has(&self, flag: u8) -> bool {

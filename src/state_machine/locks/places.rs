@@ -10,7 +10,10 @@ use super::history_rows::LockHistory;
 use super::longest_ttl::LongestTtls;
 use super::packed_place::{NamePool, PackedPlace};
 use super::shares::Shares;
-use super::{Claim, DetachedKeys, GivenUpHold, PastPlace, PlaceRow, Registration, Share, Standing};
+use super::{
+    Annotation, Claim, DetachedKeys, GivenUpHold, PastPlace, PlaceRow, Registration, Share,
+    Standing,
+};
 use crate::{ClusterVersion, Table, codec, schema};
 use holdfast_base::types::{LeaseId, Timestamp};
 use holdfast_mvcc::SharedKey;
@@ -42,9 +45,12 @@ pub struct PlaceInfo {
     /// Set from cluster version 1 on; stored after the other fields.
     #[serde(skip)]
     pub registration: Option<Registration>,
-    /// Set for the places of sessions; stored last.
+    /// Set for the places of sessions; stored after that.
     #[serde(skip)]
     pub share: Option<Share>,
+    /// Set from cluster version 7 on; stored last.
+    #[serde(skip)]
+    pub annotation: Annotation,
 }
 
 /// A request to the holder to release its lock.
@@ -71,9 +77,12 @@ pub struct ForcedRelease {
     /// Set from cluster version 1 on; stored after the other fields.
     #[serde(skip)]
     pub releaser: Option<Releaser>,
-    /// The session and the id of the request that had the place. Set from cluster version 7 on; stored last.
+    /// The session and the id of the request that had the place. Set from cluster version 7 on; stored after that.
     #[serde(skip)]
     pub request: Option<(LeaseId, u64)>,
+    /// The label of the place; stored last.
+    #[serde(skip)]
+    pub label: String,
 }
 
 /// The client that released another client's lock.
@@ -98,8 +107,9 @@ pub struct Places {
     pub has_registrations: bool,
     pub detached: DetachedKeys,
     pub by_key: Table<Bytes, PackedPlace>,
-    /// The size of the keys in `by_key`.
+    /// The size of the keys in `by_key`, and that of their labels.
     pub key_bytes: u64,
+    pub label_bytes: u64,
     names: NamePool,
     cells: FreeCells,
     changed_cells: ChangedCells,
@@ -159,6 +169,7 @@ impl Places {
     fn add_row(&mut self, key: Bytes, info: PlaceInfo, cell: Option<Cell>) -> PlaceRow {
         let standing = Standing { has_turn: info.granted_at.is_some(), is_detached: false };
         self.key_bytes += key.len() as u64;
+        self.label_bytes += info.annotation.label.len() as u64;
         let row = PlaceRow::new((key, self.names.pack(info, standing, cell)));
         self.by_key.insert_row(row.clone());
         row
@@ -222,6 +233,7 @@ impl Places {
         let info = self.by_key.remove(key).map(|row| {
             let (key, place) = &*row;
             self.key_bytes -= key.len() as u64;
+            self.label_bytes -= place.label().len() as u64;
             match place.cell {
                 Some(cell) => {
                     self.cells.free(cell);

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::{ForcedRelease, PackedPlace, PlaceChange, PlaceInfo, Share, queue_name};
+use super::{ForcedRelease, PackedPlace, PlaceChange, PlaceInfo, RequestKind, Share, queue_name};
 use crate::Machine;
 use holdfast_base::types::LeaseId;
 use holdfast_base::types::Timestamp;
@@ -39,6 +39,12 @@ impl QueueKey {
         self.share().is_none_or(|share| share.is_exclusive())
     }
 
+    /// As [`Machine::kind_of`].
+    pub fn kind(&self) -> RequestKind {
+        let said = self.info.as_ref().and_then(|info| info.annotation.kind);
+        said.unwrap_or_else(|| RequestKind::by_convention(self.record.value(), self.is_exclusive()))
+    }
+
     /// Whether this place has a valid fencing token once it is first in its queue.
     pub fn has_token(&self) -> bool {
         let registration = self.info.as_ref().and_then(|info| info.registration.as_ref());
@@ -65,11 +71,6 @@ impl Machine {
     /// The places with a [`PlaceInfo`], in any order.
     pub fn packed_places(&self) -> impl Iterator<Item = &(Bytes, PackedPlace)> {
         self.places.by_key.unordered()
-    }
-
-    /// Whether the place has a value, as the candidates of an election do.
-    pub fn is_candidate(&self, key: &[u8]) -> bool {
-        self.keys.get(key).is_some_and(|record| !record.value().is_empty())
     }
 
     /// What the newest entry has done to those places, in order.

@@ -26,7 +26,10 @@ use serde::{Deserialize, Serialize};
 
 use super::key::{is_attached_v0, names_lease, names_request, parse_v0, queue_name};
 use super::shares::Shares;
-use super::{LASTING_SESSIONS_SINCE, PackedPlace, Place, PlaceInfo, Places, Removal, Share};
+use super::{
+    Annotation, LASTING_SESSIONS_SINCE, PackedPlace, Place, PlaceInfo, Places, Removal,
+    RequestKind, Share,
+};
 use crate::apply::Edit;
 use crate::{ClusterVersion, Effect, Machine, Restoration};
 use holdfast_base::mutant;
@@ -62,6 +65,8 @@ pub struct JoiningClient<'a> {
     pub owner: &'a str,
     pub address: &'a str,
     pub owns_lease: bool,
+    pub kind: Option<RequestKind>,
+    pub label: &'a str,
 }
 
 impl Places {
@@ -171,6 +176,7 @@ impl Edit<'_> {
             release_request: None,
             registration: Some(registration),
             share: None,
+            annotation: Annotation { kind: client.kind, label: client.label.to_owned() },
         };
         self.places.insert(shared_key, info, self.writer.batch());
         if !is_alone {

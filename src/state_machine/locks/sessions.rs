@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::key::{queue_key, queue_name, request_key};
 use super::rw_mutex;
-use super::{JoiningClient, PlaceInfo, Registration, Removal, Share, names_lease};
+use super::{Annotation, JoiningClient, PlaceInfo, Registration, Removal, Share, names_lease};
 use crate::apply::Edit;
 use crate::{
     AuthChange, AuthRejection, CommandEntry, Effect, ExpiredLease, OWNERS_SINCE, Principal,
@@ -87,6 +87,9 @@ pub struct Enter {
     pub only_if_free: bool,
     /// The keys are `NAME/LEASE`. Only for exclusive places.
     pub plain_keys: bool,
+    /// Only from [`super::ANNOTATIONS_SINCE`] on. Stored after the other fields.
+    #[serde(skip)]
+    pub annotation: Annotation,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +112,11 @@ pub struct Relax {
 }
 
 impl Enter {
+    /// A request that waits, with keys of its own and no annotation.
+    pub fn new(id: u64, wants: Vec<Want>) -> Enter {
+        Enter { id, wants, only_if_free: false, plain_keys: false, annotation: Annotation::NONE }
+    }
+
     pub fn key(&self, lease: LeaseId, name: &[u8]) -> Bytes {
         if self.plain_keys { queue_key(name, lease) } else { request_key(name, lease, self.id) }
     }
@@ -431,6 +439,7 @@ impl Edit<'_> {
             release_request: None,
             registration: Some(registration),
             share: Some(share),
+            annotation: enter.annotation.clone(),
         };
         if info.owner != crate::Restoration::GUARD_OWNER {
             self.note_ttl(name, lease);

@@ -25,7 +25,13 @@ pub fn request(id: u64, wants: &[(&str, (u32, u32))]) -> Enter {
         limit,
         value: key("v"),
     };
-    Enter { id, wants: wants.iter().map(want).collect(), only_if_free: false, plain_keys: false }
+    Enter::new(id, wants.iter().map(want).collect())
+}
+
+/// A request for one exclusive place.
+pub fn annotated(id: u64, name: &str, kind: crate::RequestKind, label: &str) -> Enter {
+    let annotation = crate::Annotation { kind: Some(kind), label: label.to_owned() };
+    Enter { annotation, ..request(id, &[(name, WRITE)]) }
 }
 
 pub fn enter(lease: i64, id: u64, wants: &[(&str, (u32, u32))]) -> Command {
@@ -59,6 +65,9 @@ pub fn random_command(random: &mut Random, machine: &Machine, id: u64) -> Comman
     let places: Vec<Bytes> = machine.place_keys().chain([key("a/none")]).collect();
     let place = random.pick(&places).escape_ascii().to_string();
     let action = match random.below(40) {
+        0 if machine.version().number >= crate::ANNOTATIONS_SINCE => {
+            SessionAction::Enter(annotated(id, name, crate::RequestKind::Lock, "order 7"))
+        }
         0..=9 => SessionAction::Enter(request(id, &[(name, terms(random))])),
         10..=12 => SessionAction::Enter(request(id, &[("b", terms(random)), ("a", terms(random))])),
         13 | 14 => SessionAction::Enter(Enter {

@@ -91,7 +91,7 @@ fn places_of_sessions_keep_their_slots_and_an_absent_waiter_is_abandoned() {
         let (owner, client) = (format!("s{lease}"), String::new());
         member.ok(in_session(lease, SessionAction::Open { ttl_seconds: 60, owner, client }));
         let wants = vec![Want { name: key("n"), weight: 1, limit: 2, value: Bytes::new() }];
-        let enter = Enter { id: 1, wants, only_if_free: false, plain_keys: false };
+        let enter = Enter::new(1, wants);
         member.ok(in_session(lease, SessionAction::Enter(enter)));
     }
     member.ok(in_session(3, SessionAction::DETACH));

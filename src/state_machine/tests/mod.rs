@@ -2,6 +2,7 @@
 
 mod age;
 mod alarms;
+mod annotations;
 mod applied;
 mod auth;
 mod claims;
@@ -12,6 +13,7 @@ mod endings;
 mod fuzz;
 mod heap;
 mod history;
+mod history_classes;
 mod locks;
 mod model;
 mod owners;

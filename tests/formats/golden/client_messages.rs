@@ -32,7 +32,7 @@ fn session_requests() -> Lines {
         id: ID,
         wants: wants.clone(),
         only_if_free,
-        plain_keys: false,
+        ..request::Enter::default()
     };
     [
         ("open", Open(request::Open { owner: "zoë".into(), ttl_seconds: 10 })),
@@ -101,10 +101,16 @@ fn session_responses() -> Lines {
             }),
         ),
         ("renewed", Renewed(response::Renewed { ping_id: 7 })),
-        ("queued", Queued(response::Queued { id: ID, token: TOKEN })),
+        ("queued", Queued(response::Queued { id: ID, token: TOKEN, obstacle: None })),
         (
             "granted",
-            Granted(response::Granted { id: ID, token: TOKEN, revision: TOKEN + 1, places }),
+            Granted(response::Granted {
+                id: ID,
+                token: TOKEN,
+                revision: TOKEN + 1,
+                places,
+                obstacle: None,
+            }),
         ),
         ("busy", Busy(busy)),
         ("refused", Refused(refused)),

@@ -200,6 +200,7 @@ async fn polled_hold(node: &Arc<Node>, name: &str, secret: u128) -> polled::Hold
         wait: Duration::ZERO,
         keep: Duration::ZERO,
         is_candidate: false,
+        label: String::new(),
         once: None,
     };
     let Ok(polled::Acquired::Granted(grant)) = session.clone().acquire(wish, ()).await else {

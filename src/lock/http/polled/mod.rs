@@ -39,8 +39,8 @@ use holdfast_node::{Caller, Credentials, Node};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
     AuthRejection, Command, Enter, ForcedRelease, GiveUpCause, GivenUpHold, HeldPlace, Rejection,
-    ReleaseRequest, Reply, RequestStanding, RequestState, SessionAction, SessionCommand,
-    SessionRejection, Want, queue_name,
+    ReleaseRequest, Reply, RequestKind, RequestStanding, RequestState, SessionAction,
+    SessionCommand, SessionRejection, Want, queue_name,
 };
 
 /// A waiter reads its state this often, because an installed snapshot sends no notification.
@@ -96,6 +96,7 @@ pub struct Hold {
 pub struct Wish {
     pub want: Want,
     pub owner: String,
+    pub label: String,
     pub client: String,
     pub ttl_seconds: i64,
     pub wait: Duration,
@@ -296,7 +297,13 @@ impl Polled {
 
     fn enter(&self, wish: &Wish) -> Enter {
         let only_if_free = (wish.wait + wish.keep).is_zero();
-        Enter { id: self.id, wants: vec![wish.want.clone()], only_if_free, plain_keys: false }
+        let kind = match wish.once {
+            Some(_) => RequestKind::Once,
+            None if wish.is_candidate => RequestKind::Election,
+            None => RequestKind::Lock,
+        };
+        let annotation = crate::service::annotation(&self.node, Some(kind), wish.label.clone());
+        Enter { only_if_free, annotation, ..Enter::new(self.id, vec![wish.want.clone()]) }
     }
 
     /// The forced removal of the place that an earlier attempt has made, as between two polls.

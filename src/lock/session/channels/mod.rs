@@ -9,7 +9,6 @@
 //! Listen, and [`open`] puts its commands in order. A Send has the channel's secret instead of a login, just as a message of
 //! gRPC has only its connection. So a token that expires costs no renewal.
 
-mod obstacles;
 mod open;
 
 use std::sync::Arc;
@@ -33,7 +32,7 @@ use holdfast_messages::reason::{own_status, reason_of, with_reason};
 use holdfast_node::Node;
 use holdfast_raft::frame;
 
-/// The most commands of a Send, and the most requests that it explains.
+/// The most commands of a Send.
 const MAX_ITEMS: usize = 1_024;
 /// Responses that are ready together share a message, until it has this size.
 const LIST_BYTES: usize = 32 << 10;
@@ -104,8 +103,8 @@ impl Channels for ChannelsService {
     ) -> Result<Response<pb::SendResponse>, Status> {
         let request = request.into_inner();
         let address = Address::parse(&request.channel)?;
-        if request.commands.len().max(request.explain.len()) > MAX_ITEMS {
-            return Err(bad_request(format!("a call has at most {MAX_ITEMS} commands or ids")));
+        if request.commands.len() > MAX_ITEMS {
+            return Err(bad_request(format!("a call has at most {MAX_ITEMS} commands")));
         }
         if address.member != self.node.identity().member_id {
             return Box::pin(self.send_to(address.member, request)).await.map(Response::new);
@@ -143,14 +142,13 @@ async fn send_here(
     channel: &Channel,
     request: pb::SendRequest,
 ) -> Result<pb::SendResponse, Status> {
-    let pb::SendRequest { offset, commands, explain, probe, .. } = request;
-    if probe || !explain.is_empty() {
+    let pb::SendRequest { offset, commands, probe, .. } = request;
+    if probe {
         node.reader.read_barrier().await.map_err(holdfast_status)?;
     }
-    let obstacles = channel.lease().map(|lease| obstacles::of(node, lease, &explain));
     let pushed = node.replica.with_timeout(channel.push(offset, commands).map(Ok)).await;
     pushed.map_err(holdfast_status)??;
-    Ok(pb::SendResponse { obstacles: obstacles.unwrap_or_default() })
+    Ok(pb::SendResponse {})
 }
 
 fn to_frame(message: &impl Message) -> Result<Frame, Status> {

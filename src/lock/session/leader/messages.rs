@@ -1,8 +1,11 @@
 //! What the client of a session and the leader say to each other, after the checks of the API.
 
+use prost::Message;
+
 use super::loss::Loss;
 use crate::inspect::locks::NotGranted;
 use holdfast_base::types::LeaseId;
+use holdfast_messages::pb::holdfastpb::session_response::{Blocking, Busy};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{Enter, HeldPlace, Relax};
 
@@ -31,6 +34,9 @@ pub enum Begin {
 pub enum FromClient {
     Ping(u64),
     Order(Order),
+    /// An Enter whose Queued and Granted are to name its obstacle.
+    ExplainedEnter(Enter),
+    Explain(u64),
     /// The Leave of a hold whose job has ended with `code`. Close is to follow.
     Exit {
         id: u64,
@@ -79,11 +85,12 @@ impl Order {
         }
     }
 
-    /// The size of its names and values.
+    /// The size of its names, values and label.
     pub fn size_bytes(&self) -> usize {
         match self {
             Order::Enter(enter) => {
-                enter.wants.iter().map(|it| it.name.len() + it.value.len()).sum()
+                let wants = enter.wants.iter().map(|it| it.name.len() + it.value.len());
+                enter.annotation.label.len() + wants.sum::<usize>()
             }
             Order::Leave { .. } => 0,
             Order::Relax(relax) => relax.name.len(),
@@ -91,20 +98,62 @@ impl Order {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum ToClient {
-    Attached { lease: LeaseId, epoch: u64, ttl_seconds: i64, granted: Vec<u64> },
-    Renewed { ping: u64 },
-    Queued { id: u64, token: i64 },
-    Granted { id: u64, token: i64, revision: i64, places: Vec<HeldPlace> },
-    Busy { id: u64, name: bytes::Bytes, queue: Box<NotGranted> },
-    Refused { id: u64, kind: OrderKind, failure: Failure },
-    Invalid { id: u64, kind: OrderKind, text: String },
+    Attached {
+        lease: LeaseId,
+        epoch: u64,
+        ttl_seconds: i64,
+        granted: Vec<u64>,
+    },
+    Renewed {
+        ping: u64,
+    },
+    Queued {
+        id: u64,
+        token: i64,
+        obstacle: Option<Box<Busy>>,
+    },
+    Granted {
+        id: u64,
+        token: i64,
+        revision: i64,
+        places: Vec<HeldPlace>,
+        obstacle: Option<Box<Busy>>,
+    },
+    Explained(Box<Busy>),
+    Blocking(Box<Blocking>),
+    Busy {
+        id: u64,
+        name: bytes::Bytes,
+        queue: Box<NotGranted>,
+    },
+    Refused {
+        id: u64,
+        kind: OrderKind,
+        failure: Failure,
+    },
+    Invalid {
+        id: u64,
+        kind: OrderKind,
+        text: String,
+    },
     Relaxed(Relax),
-    Asked { id: u64, by: String, reason: String },
-    Lost { id: u64, loss: Loss },
-    Left { id: u64 },
-    Closed { has_noted_exit: bool },
+    Asked {
+        id: u64,
+        by: String,
+        reason: String,
+    },
+    Lost {
+        id: u64,
+        loss: Loss,
+    },
+    Left {
+        id: u64,
+    },
+    Closed {
+        has_noted_exit: bool,
+    },
 }
 
 impl ToClient {
@@ -112,7 +161,13 @@ impl ToClient {
     pub fn size_bytes(&self) -> usize {
         let variable = match self {
             ToClient::Attached { granted, .. } => size_of_val(&granted[..]),
-            ToClient::Granted { places, .. } => places.iter().map(|it| 2 * it.key.len()).sum(),
+            ToClient::Queued { obstacle, .. } => obstacle.as_deref().map_or(0, boxed_bytes),
+            ToClient::Granted { places, obstacle, .. } => {
+                let key_bytes: usize = places.iter().map(|it| 2 * it.key.len()).sum();
+                key_bytes + obstacle.as_deref().map_or(0, boxed_bytes)
+            }
+            ToClient::Explained(obstacle) => boxed_bytes(&**obstacle),
+            ToClient::Blocking(blocking) => boxed_bytes(&**blocking),
             ToClient::Busy { name, queue, .. } => {
                 2 * name.len() + queue.holder.as_ref().map_or(0, |it| it.record.value().len())
             }
@@ -121,4 +176,8 @@ impl ToClient {
         };
         2 * size_of::<ToClient>() + variable
     }
+}
+
+fn boxed_bytes<M: Message>(message: &M) -> usize {
+    size_of::<M>() + message.encoded_len()
 }

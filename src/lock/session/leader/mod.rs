@@ -10,6 +10,7 @@
 //! - [`closing`]: the last release and the end of the session, in one commit;
 //! - [`orders`]: when a command may be proposed;
 //! - [`reports`]: which message follows from the state of a request;
+//! - [`obstacles`]: who keeps a request waiting, and whom it keeps waiting;
 //! - [`loss`]: why a request has lost its place;
 //! - [`unsent`]: the messages that wait for the client.
 
@@ -17,6 +18,7 @@ mod attachment;
 mod closing;
 pub mod loss;
 pub mod messages;
+mod obstacles;
 mod orders;
 mod reports;
 mod unsent;
@@ -32,7 +34,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use self::attachment::Attachment;
-use self::messages::{Begin, FromClient, Order, ToClient};
+use self::messages::{Begin, FromClient, Order, OrderKind, ToClient};
 use self::orders::Orders;
 use self::reports::Reports;
 pub use self::unsent::Messages;
@@ -64,6 +66,8 @@ const LAST_ORDERS: Duration = Duration::from_millis(500);
 const IDLE_CAPACITY: usize = 4;
 /// How much cluster time a client that has closed its stream has to attach again, before its waiters get no turn.
 pub(crate) const ABSENT_AFTER: Duration = Duration::from_secs(3);
+/// A renewal looks for the waiters of at most this many holds. The next one continues after them.
+const HOLDS_PER_RENEWAL: usize = 256;
 /// The pause before a Leave is proposed again that an alarm or a limit has refused.
 const LEAVE_PAUSE: Duration = Duration::from_millis(200);
 
@@ -137,6 +141,10 @@ struct SessionStream<'a> {
     in_flight: FuturesUnordered<BoxFuture<'a, Done>>,
     /// Ends when the latest Enter is in the log, or refused.
     last_enter: Option<oneshot::Receiver<()>>,
+    /// The unanswered Enters that have asked for their obstacles.
+    explained: BTreeSet<u64>,
+    /// The id at which the next renewal begins to look for waiters.
+    next_hold: u64,
     /// Requests whose state is to be read.
     changed: BTreeSet<u64>,
     /// Attached or Renewed, with the requests that have to be read before it is sent.
@@ -182,7 +190,7 @@ impl<'a> SessionStream<'a> {
         // A client enters a waiter again if it is just missing. So it must learn that an operator has removed it.
         for (id, token) in node.replica.machine().forced_requests(lease) {
             if !reports.contains(id) {
-                reports.add(id, token);
+                reports.add(id, token, false);
                 ids.insert(id);
             }
         }
@@ -194,6 +202,8 @@ impl<'a> SessionStream<'a> {
             reports,
             in_flight: FuturesUnordered::new(),
             last_enter: None,
+            explained: BTreeSet::new(),
+            next_hold: 0,
             // Read again after Attached, for the requests to release.
             changed: ids.clone(),
             confirmation: Some((ToClient::Attached { lease, epoch, ttl_seconds, granted }, ids)),
@@ -302,6 +312,15 @@ impl<'a> SessionStream<'a> {
             FromClient::Ping(ping) => self.ping = Some(ping),
             FromClient::Order(order) => {
                 self.orders.push(order, |id| self.node.request_names(self.session.lease, id))
+            }
+            FromClient::ExplainedEnter(enter) => {
+                self.explained.insert(enter.id);
+                return self.receive(FromClient::Order(Order::Enter(enter)));
+            }
+            FromClient::Explain(id) => {
+                if let Some(obstacle) = obstacles::present(self.node, self.session.lease, id) {
+                    self.unsent.push(ToClient::Explained(obstacle));
+                }
             }
             FromClient::Exit { id, code } => {
                 self.exit = Some((id, code));
@@ -462,6 +481,7 @@ impl<'a> SessionStream<'a> {
                     return Err(Failure::NoLeader);
                 }
                 self.is_renewing = false;
+                self.report_blocking();
                 self.changed.extend(self.changes.take());
                 let mut before = self.changed.clone();
                 if mutant::is("session-renewed-overtakes-loss") {
@@ -479,6 +499,27 @@ impl<'a> SessionStream<'a> {
         Ok(())
     }
 
+    /// Reports the holds that have kept others waiting for long.
+    fn report_blocking(&mut self) {
+        let (lease, first) = (self.session.lease, std::mem::take(&mut self.next_hold));
+        let holds = {
+            let machine = self.node.replica.machine();
+            let contended = machine.contended_requests(lease);
+            let holds = contended.filter(|id| *id >= first && self.reports.may_be_blocking(*id));
+            Vec::from_iter(holds.take(HOLDS_PER_RENEWAL + 1))
+        };
+        for (checked, id) in holds.into_iter().enumerate() {
+            if checked == HOLDS_PER_RENEWAL || !self.unsent.has_room() {
+                self.next_hold = id;
+                return;
+            }
+            if let Some(blocking) = obstacles::caused(self.node, lease, id) {
+                self.reports.blocking_sent(id);
+                self.unsent.push(ToClient::Blocking(blocking));
+            }
+        }
+    }
+
     /// Takes the changes together with the answers. Otherwise each request would be read again for its own command.
     fn take_changes(&mut self) {
         if mutant::is("session-renewed-overtakes-loss") {
@@ -494,6 +535,7 @@ impl<'a> SessionStream<'a> {
         applied: Result<Applied, Failure>,
     ) -> Result<(), Failure> {
         let (id, kind) = (order.id(), order.kind());
+        let is_explained = kind == OrderKind::Enter && self.explained.remove(&id);
         let message = match (order, applied) {
             (Order::Leave { .. }, Ok(_)) => {
                 self.reports.remove(id);
@@ -502,7 +544,7 @@ impl<'a> SessionStream<'a> {
             (Order::Relax(relax), Ok(_)) => ToClient::Relaxed(relax),
             (Order::Enter(enter), Ok(Applied { reply: Reply::Busy, .. })) => self.busy(&enter),
             (Order::Enter(_), Ok(Applied { revision, .. })) => {
-                self.reports.add(id, revision);
+                self.reports.add(id, revision, is_explained);
                 self.changed.insert(id);
                 return Ok(());
             }
@@ -555,7 +597,9 @@ impl<'a> SessionStream<'a> {
                 self.session.check_epoch()?;
             }
             let has_expired = state.is_none() && self.changes.take_expiry(id);
-            if let Some(message) = self.reports.standing(self.node, id, state.as_ref(), has_expired)
+            let request = (self.session.lease, id);
+            if let Some(message) =
+                self.reports.standing(self.node, request, state.as_ref(), has_expired)
             {
                 self.unsent.push(message);
             }

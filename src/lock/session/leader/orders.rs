@@ -190,7 +190,7 @@ mod tests {
 
     fn enter(id: u64, name: &'static str, only_if_free: bool) -> Order {
         let wants = vec![Want { name: name.into(), weight: 1, limit: 1, value: "".into() }];
-        Order::Enter(Enter { id, wants, only_if_free, plain_keys: false })
+        Order::Enter(Enter { only_if_free, ..Enter::new(id, wants) })
     }
 
     /// The numbers of the orders in each commit. Request 0 holds the name `held`.

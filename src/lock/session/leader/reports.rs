@@ -8,7 +8,9 @@ use foldhash::HashMap;
 
 use super::loss::{Cause, loss_from_release};
 use super::messages::ToClient;
+use super::obstacles;
 use holdfast_base::mutant;
+use holdfast_base::types::LeaseId;
 use holdfast_node::Node;
 use holdfast_state_machine::{Command, RequestStanding, RequestState, RequestSummary};
 
@@ -37,6 +39,22 @@ struct Request {
     asked: Asked,
     /// The checksum of the request to release that was sent last. The record of its delivery may mark a later one.
     wish: u32,
+    /// Whether its Queued and Granted name its obstacle.
+    is_explained: bool,
+    has_sent_blocking: bool,
+}
+
+impl Request {
+    fn new(token: i64, sent: Sent, is_explained: bool) -> Request {
+        Request {
+            token,
+            sent,
+            asked: Asked::Never,
+            wish: 0,
+            is_explained,
+            has_sent_blocking: false,
+        }
+    }
 }
 
 /// The requests that have places, as far as the stream has reported them.
@@ -50,7 +68,7 @@ impl Reports {
     ) -> Self {
         let report = |request: &RequestSummary| {
             let sent = if is_granted(request) { Sent::Granted } else { Sent::Nothing };
-            (request.id, Request { token: request.token, sent, asked: Asked::Never, wish: 0 })
+            (request.id, Request::new(request.token, sent, false))
         };
         Reports(requests.iter().map(report).collect())
     }
@@ -60,8 +78,17 @@ impl Reports {
     }
 
     /// Begins to report on a request.
-    pub fn add(&mut self, id: u64, token: i64) {
-        self.0.insert(id, Request { token, sent: Sent::Nothing, asked: Asked::Never, wish: 0 });
+    pub fn add(&mut self, id: u64, token: i64, is_explained: bool) {
+        self.0.insert(id, Request::new(token, Sent::Nothing, is_explained));
+    }
+
+    /// Whether the request is granted, and has had no Blocking.
+    pub fn may_be_blocking(&self, id: u64) -> bool {
+        self.0.get(&id).is_some_and(|it| it.sent == Sent::Granted && !it.has_sent_blocking)
+    }
+
+    pub fn blocking_sent(&mut self, id: u64) {
+        self.0.entry(id).and_modify(|request| request.has_sent_blocking = true);
     }
 
     pub fn remove(&mut self, id: u64) {
@@ -91,12 +118,12 @@ impl Reports {
     pub fn standing(
         &mut self,
         node: &Node,
-        id: u64,
+        (lease, id): (LeaseId, u64),
         state: Option<&RequestState>,
         has_expired: bool,
     ) -> Option<ToClient> {
         let request = self.0.get_mut(&id)?;
-        let (token, sent) = (request.token, request.sent);
+        let Request { token, sent, is_explained, .. } = *request;
         let lost = |cause: Cause, reason| {
             let forced = node.forced_release_of(token);
             let loss =
@@ -117,11 +144,13 @@ impl Reports {
                 Some(lost(Cause::Detached, "the key was taken from its lease"))
             }
             (_, Some(RequestStanding::Waiting)) => {
-                Some((Sent::Queued, ToClient::Queued { id, token }))
+                let obstacle = is_explained.then(|| obstacles::present(node, lease, id)).flatten();
+                Some((Sent::Queued, ToClient::Queued { id, token, obstacle }))
             }
             (_, Some(RequestStanding::Granted { revision, places })) => {
                 let (revision, places) = (*revision, places.clone());
-                Some((Sent::Granted, ToClient::Granted { id, token, revision, places }))
+                let obstacle = is_explained.then(|| obstacles::longest(node, lease, id)).flatten();
+                Some((Sent::Granted, ToClient::Granted { id, token, revision, places, obstacle }))
             }
         };
         request.sent = news.as_ref().map_or(sent, |(sent, _)| *sent);

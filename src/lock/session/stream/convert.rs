@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tonic::Status;
 
 use crate::inspect::convert::{count, wire_cause, wire_place};
-use crate::service::{check_size, checked_name, checked_text, checked_ttl};
+use crate::service::{annotation, check_size, checked_name, checked_text, checked_ttl};
 use crate::session::leader::messages::{Begin, FromClient, Order, OrderKind, ToClient};
 use holdfast_base::types::LeaseId;
 use holdfast_grpc::status::{self, LockRefusal};
@@ -14,7 +14,7 @@ use holdfast_messages::pb::holdfastpb::session_request::{self, Request};
 use holdfast_messages::pb::holdfastpb::session_response::{self as wire, Response, refused};
 use holdfast_messages::reason;
 use holdfast_node::{DEFAULT_SESSION_TTL_SECONDS, Node};
-use holdfast_state_machine::{Enter, HeldPlace, MAX_SESSION_PLACES, Relax, Want};
+use holdfast_state_machine::{Enter, HeldPlace, MAX_SESSION_PLACES, Relax, RequestKind, Want};
 
 /// The most names in one request. A fenced write can name as many.
 const MAX_NAMES: usize = 16;
@@ -63,6 +63,7 @@ pub(super) fn from_client(
     message: pb::SessionRequest,
 ) -> Result<Option<FromClient>, Status> {
     let size = check_size(node, &message);
+    let is_explained = matches!(&message.request, Some(Request::Enter(enter)) if enter.explain);
     let (id, kind, order) = match message.request {
         None => return Ok(None),
         Some(Request::Open(_) | Request::Attach(_)) => {
@@ -70,7 +71,8 @@ pub(super) fn from_client(
         }
         Some(Request::Ping(ping)) => return Ok(Some(FromClient::Ping(ping.id))),
         Some(Request::Close(_)) => return Ok(Some(FromClient::Close)),
-        Some(Request::Enter(message)) => (message.id, OrderKind::Enter, enter(message)),
+        Some(Request::Explain(message)) => return Ok(Some(FromClient::Explain(message.id))),
+        Some(Request::Enter(message)) => (message.id, OrderKind::Enter, enter(node, message)),
         Some(Request::Leave(session_request::Leave { id, exit_code: Some(code) })) => {
             return Ok(Some(FromClient::Exit { id, code: code.try_into().unwrap_or(u8::MAX) }));
         }
@@ -80,6 +82,7 @@ pub(super) fn from_client(
         Some(Request::Relax(message)) => (message.id, OrderKind::Relax, relax(message)),
     };
     Ok(Some(match size.and(order) {
+        Ok(Order::Enter(enter)) if is_explained => FromClient::ExplainedEnter(enter),
         Ok(order) => FromClient::Order(order),
         Err(status) => FromClient::Invalid { id, kind, text: status.message().to_owned() },
     }))
@@ -93,8 +96,15 @@ fn check_weight(weight: u32, limit: u32) -> Result<(), Status> {
     }
 }
 
-fn enter(message: session_request::Enter) -> Result<Order, Status> {
-    let session_request::Enter { id, wants, only_if_free, plain_keys } = message;
+fn enter(node: &Node, message: session_request::Enter) -> Result<Order, Status> {
+    let kind = match message.kind() {
+        pb::Kind::Unspecified => None,
+        pb::Kind::Lock => Some(RequestKind::Lock),
+        pb::Kind::Election => Some(RequestKind::Election),
+        pb::Kind::Once => Some(RequestKind::Once),
+    };
+    let session_request::Enter { id, wants, only_if_free, plain_keys, label, .. } = message;
+    let annotation = annotation(node, kind, checked_text("label", label)?);
     if id == 0 {
         return Err(LockRefusal::Session("the id of a request must not be 0").into());
     }
@@ -112,7 +122,7 @@ fn enter(message: session_request::Enter) -> Result<Order, Status> {
         Ok(Want { name: checked_name(name)?, weight, limit, value })
     };
     let wants = wants.into_iter().map(want).collect::<Result<_, Status>>()?;
-    Ok(Order::Enter(Enter { id, wants, only_if_free, plain_keys }))
+    Ok(Order::Enter(Enter { id, wants, only_if_free, plain_keys, annotation }))
 }
 
 fn relax(
@@ -128,10 +138,20 @@ pub(super) fn to_client(node: &Node, message: ToClient) -> pb::SessionResponse {
             Response::Attached(wire::Attached { lease: lease.0, epoch, ttl_seconds, granted })
         }
         ToClient::Renewed { ping } => Response::Renewed(wire::Renewed { ping_id: ping }),
-        ToClient::Queued { id, token } => Response::Queued(wire::Queued { id, token }),
-        ToClient::Granted { id, token, revision, places } => {
+        ToClient::Queued { id, token, obstacle } => {
+            Response::Queued(wire::Queued { id, token, obstacle: obstacle.map(|it| *it) })
+        }
+        ToClient::Explained(obstacle) => Response::Explained(*obstacle),
+        ToClient::Blocking(blocking) => Response::Blocking(*blocking),
+        ToClient::Granted { id, token, revision, places, obstacle } => {
             let places = places.into_iter().map(held).collect();
-            Response::Granted(wire::Granted { id, token, revision, places })
+            Response::Granted(wire::Granted {
+                id,
+                token,
+                revision,
+                places,
+                obstacle: obstacle.map(|it| *it),
+            })
         }
         ToClient::Busy { id, name, queue } => {
             let holder = queue.holder.as_ref().map(|it| wire_place(node, it, 0, queue.now));

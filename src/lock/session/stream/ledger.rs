@@ -16,7 +16,7 @@ use holdfast_messages::pb::holdfastpb::session_response::lost::Cause;
 use holdfast_messages::pb::holdfastpb::session_response::refused::Command;
 use holdfast_messages::pb::holdfastpb::session_response::{Asked, Left, Lost, Response};
 
-/// The memory of an Enter, apart from its names and values.
+/// The memory of an Enter, apart from its names, values and label.
 const ENTER_BYTES: usize = 192;
 /// `placed` shrinks when it has room for this many times its requests, unless it is small.
 const SHRINK_FACTOR: usize = 8;
@@ -122,6 +122,8 @@ impl Ledger {
                 _ = self.leaves.insert(leave.id)
             }
             Request::Relax(_) => self.relaxes += 1,
+            // Its answer may be lost.
+            Request::Explain(_) => {}
             _ => self.end(),
         }
     }
@@ -179,6 +181,8 @@ impl Ledger {
                 }
             }
             Response::Asked(_)
+            | Response::Explained(_)
+            | Response::Blocking(_)
             | Response::Closed(_)
             | Response::Move(_)
             | Response::KeepSpare(_)
@@ -251,7 +255,9 @@ impl Ledger {
 }
 
 fn size_bytes(enter: &Enter) -> usize {
-    ENTER_BYTES + enter.wants.iter().map(|it| it.name.len() + it.value.len()).sum::<usize>()
+    ENTER_BYTES
+        + enter.label.len()
+        + enter.wants.iter().map(|it| it.name.len() + it.value.len()).sum::<usize>()
 }
 
 #[cfg(test)]
@@ -269,7 +275,7 @@ mod tests {
     }
 
     fn queued(id: u64) -> Response {
-        Response::Queued(Queued { id, token: 1 })
+        Response::Queued(Queued { id, token: 1, obstacle: None })
     }
 
     fn granted(id: u64) -> Response {

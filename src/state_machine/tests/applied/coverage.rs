@@ -38,6 +38,8 @@ const SINCE: &[(u32, &str)] = &[
     (6, "rejection Session BesideRwMutex"),
     (7, "command Numbered"),
     (7, "command Session DetachUnreported"),
+    (7, "command Session AnnotatedEnter"),
+    (7, "command LabelledJoin"),
     (7, "reply Repeated"),
     (7, "rejection Number"),
 ];
@@ -70,6 +72,7 @@ kinds!(command, COMMANDS: Command {
     Command::LeaseRevoke { is_crash: true, .. } => "command Ending Crash",
     Command::LeaseRevoke { client, .. } if client.is_empty() => "command LeaseRevoke",
     Command::LeaseRevoke { .. } => "command Ending LeaseRevoke",
+    Command::Join(join) if !join.label.is_empty() => "command LabelledJoin",
     Command::Join(Join { claim: None, owner: None, .. }) => "command Enqueue",
     Command::Join(Join { claim: None, .. }) => "command Join",
     Command::Join(Join { owner: Some(_), .. }) => "command JoinWithClaim Join",
@@ -114,6 +117,8 @@ kinds!(command, COMMANDS: Command {
     Command::RaiseVersion(_) => "command RaiseVersion",
     Command::Session(SessionCommand { action: SessionAction::Open { .. }, .. }) => "command Session Open",
     Command::Session(SessionCommand { action: SessionAction::Attach { .. }, .. }) => "command Session Attach",
+    Command::Session(SessionCommand { action: SessionAction::Enter(it), .. }) if it.annotation != Annotation::NONE =>
+        "command Session AnnotatedEnter",
     Command::Session(SessionCommand { action: SessionAction::Enter(_), .. }) => "command Session Enter",
     Command::Session(SessionCommand { action: SessionAction::Leave { .. }, .. }) => "command Session Leave",
     Command::Session(SessionCommand { action: SessionAction::Relax(_), .. }) => "command Session Relax",

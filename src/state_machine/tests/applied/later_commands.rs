@@ -156,6 +156,14 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
         all.extend(writes().into_iter().map(|write| receipts::numbered(OWNED, 6, 0, write)));
         all.push(sessions::command(OWNED, 1, SessionAction::Detach { unreported: vec![1] }));
     }
+    if machine.version().number >= ANNOTATIONS_SINCE {
+        all.push(Command::Join(Join {
+            label: "order 7".into(),
+            ..Join::new(key("n"), LeaseId(3))
+        }));
+        let enter = sessions::annotated(9, "n", RequestKind::Election, "order 7");
+        all.push(sessions::command(OWNED, 1, SessionAction::Enter(enter)));
+    }
     all
 }
 

@@ -87,6 +87,7 @@ impl Model {
                         at: Timestamp(self.now),
                         releaser: None,
                         request: None,
+                        label: String::new(),
                     });
                 }
                 self.delete_place(work, &Bytes::copy_from_slice(record.key()));
@@ -223,6 +224,7 @@ impl Model {
             release_request: None,
             registration: None,
             share: None,
+            annotation: crate::Annotation::NONE,
         });
         info.client = client.to_owned();
         info

@@ -14,7 +14,7 @@ use holdfast_grpc::call_metrics::timeout;
 use holdfast_grpc::connection::call_memory;
 use holdfast_grpc::large;
 use holdfast_grpc::status;
-use holdfast_lock::etcd::service::OWNER;
+use holdfast_lock::etcd::service::{LABEL, OWNER};
 
 use super::MAX_INLINE_BYTES;
 use super::documents::Documents;
@@ -99,8 +99,16 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
             // The transport sets these headers itself.
             Some(name) if name.starts_with("grpc-") => continue,
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
-            None if [FENCE, FENCE_BINARY, SHARED_FENCE, SHARED_FENCE_BINARY, OWNER, WRITE]
-                .contains(&name.as_str()) =>
+            None if [
+                FENCE,
+                FENCE_BINARY,
+                SHARED_FENCE,
+                SHARED_FENCE_BINARY,
+                OWNER,
+                LABEL,
+                WRITE,
+            ]
+            .contains(&name.as_str()) =>
             {
                 Some(name.clone())
             }
