@@ -128,10 +128,10 @@ groups:
         expr: sum by (job, namespace, prefix, cause) (increase(holdfast_locks_lost_total{cause!="forced"}[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: A holder lost its lock ({{ $labels.cause }}). The log of {{ $labels.job }} names both.
+          summary: A client of {{ $labels.job }} lost its lock ({{ $labels.cause }}). `holdfast locks losses` names both.
           runbook: docs/recovery.md#lost-and-stuck-locks
 
-      # Standbys of an election do not count.
+      # The standbys of elections and of jobs that run once do not count.
       - alert: HoldfastLockStuck
         expr: |
           max by (job, namespace, prefix) (
@@ -144,14 +144,16 @@ groups:
         annotations:
           summary: >-
             A client of {{ $labels.job }} has waited {{ if gt $value 1.0 }}{{ humanizeDuration $value }}{{ else }}long{{ end }}
-            for a lock. Its holder may hang.
+            for a lock. `holdfast locks waits` names its holder, which may hang.
           runbook: docs/recovery.md#lost-and-stuck-locks
 
       - alert: HoldfastStaleWriter
         expr: sum by (job, namespace) (increase(holdfast_fences_refused_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: A client of {{ $labels.job }} tried to write after it had lost its lock, and was refused.
+          summary: >-
+            A client of {{ $labels.job }} tried to write after it had lost its lock, and was refused. `holdfast locks losses`
+            names both.
           runbook: docs/recovery.md#lost-and-stuck-locks
 
   - name: holdfast-storage

@@ -9,6 +9,7 @@ from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 from urllib.request import Request
 
 import pytest
@@ -75,9 +76,9 @@ class Night(Cluster):
     def holder(self, name: str) -> dict[str, Any]:
         return dict(json.loads(self.output("locks", "show", name, "--json"))["holder"])
 
-    def post_as_ops(self, path: str, body: Any) -> None:
+    def post_as_ops(self, path: str, body: Any, **headers: str) -> None:
         token = self.post("/v3/auth/authenticate", {"name": "ops", "password": "secret"})["token"]
-        headers = {"Content-Type": "application/json", "Authorization": token}
+        headers |= {"Content-Type": "application/json", "Authorization": token}
         urlopen(Request(self.endpoints[0] + path, json.dumps(body).encode(), headers)).close()
 
 
@@ -137,6 +138,12 @@ def stage_interference(night: Night) -> None:
     night.output("del", "--force", "billing/many/", "--prefix", **OPS)
 
 
+def stage_stale_write(night: Night) -> None:
+    put, fence = {"key": b64encode(b"billing/key").decode()}, {"holdfast-fence": "billing/stale=1"}
+    with pytest.raises(HTTPError):
+        night.post_as_ops("/v3/kv/put", put, **fence)
+
+
 def stage_changed_password(night: Night, folder: Path) -> None:
     night.add_user("reports", "first", "reports/")
     (folder / "password").write_text("second")
@@ -163,7 +170,7 @@ def stage_outage(night: Night) -> None:
 
 def stage_waiters(night: Night) -> None:
     for owner, names, places in [
-        ("audit", ["billing/ledger"], 1),
+        ("audit", ["billing/ledger", "--label=order-17"], 1),
         ("closing", ["billing/export", "--and", "billing/ledger"], 1),
         ("export", ["billing/export"], 2),
     ]:
@@ -181,6 +188,7 @@ def night(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Night]:
         stage_silent_holders(night)
         stage_crash(night, tmp_path_factory.mktemp("reap"))
         stage_interference(night)
+        stage_stale_write(night)
         stage_changed_password(night, tmp_path_factory.mktemp("password"))
         night.await_message("more holders lost their locks")
         stage_outage(night)

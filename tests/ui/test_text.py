@@ -47,6 +47,20 @@ def test_a_name_is_shown_found_and_opened(page: Page, cluster: Cluster, case: st
     assert_no_markup(page)
 
 
+def test_a_label_is_found_and_shown_as_text(page: Page, cluster: Cluster) -> None:
+    request = {"name": b64("labelled"), "owner": "web", "lease": cluster.lease()}
+    held = cluster.call("holdfast.v1.Locks/Acquire", label=f"past {MARKUP}", **request)
+    cluster.release("labelled", held)
+    cluster.call("holdfast.v1.Locks/Acquire", label=f"trace-4bf9 {MARKUP}", **request)
+    page.goto(cluster.page())
+    page.get_by_role("searchbox").fill("TRACE-4bf9")
+    expect(column(page, "Locks", "Found")).to_contain_text([f"trace-4bf9 {MARKUP}"])
+    rows(page, "Locks").get_by_role("link").click()
+    expect(column(page, "Holder", "Owner")).to_contain_text([f"trace-4bf9 {MARKUP}"])
+    expect(column(page, "History", "Owner")).to_contain_text([f"past {MARKUP}"])
+    assert_no_markup(page)
+
+
 def test_owners_and_reasons_are_text(page: Page, cluster: Cluster) -> None:
     text, shown = f"{MARKUP}\u202e\n", rf"{MARKUP}\xe2\x80\xae\x0a"
     request = {"name": b64("words"), "by": text, "reason": text}

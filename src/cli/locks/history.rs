@@ -1,15 +1,17 @@
-//! `locks history`: who has held a lock or waited for it, and how that ended.
+//! `locks history` and `locks losses`: who has held a lock or waited for it, and how that ended.
 
 use serde_json::{Value, json};
 
-use super::table::{format_duration, or_placeholder, releaser_text};
+use super::table::{format_duration, or_placeholder, releaser_text, with_labels};
 use super::{LocksError, write};
 use crate::cli::client::endpoints::Endpoints;
 use crate::cli::notice;
 use crate::cli::output::json_line;
-use crate::cli::table::aligned;
+use holdfast_base::types::text::escaped;
 use holdfast_messages::pb::holdfastpb::past_place::End;
-use holdfast_messages::pb::holdfastpb::{HistoryRequest, HistoryResponse, PastPlace};
+use holdfast_messages::pb::holdfastpb::{
+    HistoryRequest, HistoryResponse, PastPlace, RecentRequest, RecentResponse,
+};
 use holdfast_state_machine::{EndedBy, GiveUpCause};
 
 /// Prints the newest `limit` places that have left the queue `name`. Zero: all that are kept.
@@ -32,25 +34,52 @@ pub(super) async fn print(
     write(format(&history))
 }
 
+/// Prints the latest losses of the locks under `prefix`.
+pub(super) async fn print_losses(
+    endpoints: &mut Endpoints,
+    prefix: String,
+    is_json: bool,
+) -> Result<(), LocksError> {
+    let request = RecentRequest { prefix: prefix.into(), only_losses: true };
+    let RecentResponse { locks, now_ms, now_unix_ms } =
+        endpoints.call("/holdfast.v1.Journal/Recent", request).await?;
+    let now = HistoryResponse { now_ms, now_unix_ms, ..HistoryResponse::default() };
+    let holders = locks.iter().filter_map(|it| Some((&it.name, it.holder.as_ref()?)));
+    // A member that is not upgraded yet sends releases too.
+    let losses = holders.filter(|(_, place)| loss(place).is_some());
+    if is_json {
+        let lines = losses.map(|(name, place)| {
+            json_line(&place_json(&String::from_utf8_lossy(name), place, &now))
+        });
+        return write(lines.collect());
+    }
+    let rows = losses
+        .map(|(name, place)| ([vec![escaped(name)], row(place, &now)].concat(), &place.label[..]));
+    write(with_labels(&[&["NAME"], &HEADER[..]].concat(), rows.collect()))
+}
+
+const HEADER: [&str; 7] = ["TOKEN", "OWNER", "ADDRESS", "WAITED", "HELD", "ENDED", "HOW"];
+
 fn format(history: &HistoryResponse) -> String {
-    let header = ["TOKEN", "OWNER", "ADDRESS", "WAITED", "HELD", "ENDED", "HOW"];
-    let row = |place: &PastPlace| {
-        let owner = match (place.owner.as_str(), place.user.as_str()) {
-            (one, "") | ("", one) => or_placeholder(one),
-            (owner, user) => format!("{owner} ({user})"),
-        };
-        let held = place.granted.then(|| format_duration(place.held_ms));
-        vec![
-            place.token.to_string(),
-            owner,
-            or_placeholder(&place.client),
-            format_duration(place.waited_ms),
-            or_placeholder(&held.unwrap_or_default()),
-            ended(place, history),
-            how(place),
-        ]
+    let rows = history.places.iter().map(|place| (row(place, history), &place.label[..]));
+    with_labels(&HEADER, rows.collect())
+}
+
+fn row(place: &PastPlace, history: &HistoryResponse) -> Vec<String> {
+    let owner = match (place.owner.as_str(), place.user.as_str()) {
+        (one, "") | ("", one) => or_placeholder(one),
+        (owner, user) => format!("{owner} ({user})"),
     };
-    aligned(&header, history.places.iter().map(row).collect())
+    let held = place.granted.then(|| format_duration(place.held_ms));
+    vec![
+        place.token.to_string(),
+        owner,
+        or_placeholder(&place.client),
+        format_duration(place.waited_ms),
+        or_placeholder(&held.unwrap_or_default()),
+        ended(place, history),
+        how(place),
+    ]
 }
 
 /// Cluster time leaves outages out, so it is only a lower bound.
@@ -141,6 +170,7 @@ fn place_json(name: &str, place: &PastPlace, history: &HistoryResponse) -> Value
         "name": name,
         "token": place.token,
         "owner": place.owner,
+        "label": place.label,
         "user": place.user,
         "client": place.client,
         "weight": place.weight,

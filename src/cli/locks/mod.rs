@@ -9,6 +9,7 @@ pub mod runs;
 mod table;
 pub mod transfer;
 pub mod waiting;
+mod waits;
 
 use std::io;
 use std::process::ExitCode;
@@ -17,7 +18,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::{StreamExt, TryStreamExt, stream};
-use holdfast_common::once::LOCK_VALUE;
 use serde_json::json;
 use tonic::Code;
 
@@ -32,7 +32,7 @@ use holdfast_base::types::text::escaped;
 use holdfast_messages::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::{
-    ForceReleaseRequest, GetRequest, GetResponse, Lock, WatchRequest, WatchResponse,
+    ForceReleaseRequest, GetRequest, GetResponse, Kind, Lock, Place, WatchRequest, WatchResponse,
 };
 pub use table::{SHARED_LIMIT, holders, owner_text};
 
@@ -54,6 +54,8 @@ Examples:
   holdfast locks                  all locks and elections: the same as holdfast locks ls
   holdfast locks show deploy      one lock, with its holders and waiters
   holdfast locks history deploy   who has held it, and how that ended
+  holdfast locks waits            the longest waits, with the holders that cause them
+  holdfast locks losses           the holders that have recently lost a lock
   holdfast locks release deploy --token 52 --reason 'host is gone'
   holdfast locks acquire deploy --id 42 --ttl 30m   take it for several steps of a pipeline";
 
@@ -93,6 +95,22 @@ enum Action {
         /// At most this many [default: all that the cluster keeps]
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         limit: Option<u32>,
+        #[command(flatten)]
+        common: CommonOptions,
+    },
+    /// List the locks whose waiters have waited longest, with their holders. Standbys do not count
+    Waits {
+        /// Only names with this prefix
+        #[arg(default_value = "")]
+        prefix: String,
+        #[command(flatten)]
+        common: CommonOptions,
+    },
+    /// List the last 200 holders that have lost a lock, newest first, and how
+    Losses {
+        /// Only names with this prefix
+        #[arg(default_value = "")]
+        prefix: String,
         #[command(flatten)]
         common: CommonOptions,
     },
@@ -138,7 +156,7 @@ pub struct ElectionsOptions {
 
 #[derive(Debug, Clone, Subcommand)]
 enum ElectionsAction {
-    /// List elections with a proclaimed value, one per line
+    /// List elections, one per line
     #[command(visible_alias = "list")]
     Ls {
         /// Only names with this prefix
@@ -241,6 +259,13 @@ async fn run_action(action: Action) -> Result<ExitCode, LocksError> {
             let mut endpoints = common.cluster.open()?;
             history::print(&mut endpoints, &name, limit.unwrap_or(0), common.output.is_json()).await
         }
+        Action::Waits { prefix, common } => {
+            waits::print(&mut common.cluster.open()?, prefix, common.output.is_json()).await
+        }
+        Action::Losses { prefix, common } => {
+            history::print_losses(&mut common.cluster.open()?, prefix, common.output.is_json())
+                .await
+        }
         Action::Acquire(options) => return Ok(handle::acquire(options).await),
         Action::Renew(options) => return Ok(handle::renew(options).await),
         Action::Release { handle: Some(handle), common, .. } => {
@@ -315,11 +340,9 @@ async fn list_elections(prefix: String, common: &CommonOptions) -> Result<(), Lo
     let mut endpoints = common.cluster.open()?;
     let (mut pages, mut table) = (Pages::new(prefix), PagedTable::default());
     while let Some(mut locks) = pages.next(&mut endpoints).await? {
-        // The members of a group have values too, but only an exclusive holder leads.
-        locks.retain(|lock| !lock.holder.as_ref().is_some_and(table::is_shared));
-        let mut elections = with_values(&endpoints, locks).await?;
-        // Holders of locks do not proclaim a value. That of `once` only marks its waiters as standbys.
-        elections.retain(|(_, value)| !value.is_empty() && value != LOCK_VALUE);
+        let leads = |it: &Place| !table::is_shared(it) && table::kind(it) == Kind::Election;
+        locks.retain(|lock| lock.holder.as_ref().is_some_and(leads));
+        let elections = with_values(&endpoints, locks).await?;
         // The header waits for the first rows, which decide its widths.
         if !elections.is_empty() || pages.is_complete() {
             print_with_value(&elections, common.output.is_json(), |it| {
@@ -366,8 +389,11 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
     let mut on_change = |lock: Lock| {
         print(&[lock], json, |locks| {
             let text = table::format_locks(locks);
-            // A state with shared holders has more columns and several lines, so it gets a header of its own.
-            let is_plain = !locks[0].holder.as_ref().is_some_and(table::is_shared);
+            // A state with shared holders or a label has more columns, so it gets a header of its own.
+            let is_plain = locks[0]
+                .holder
+                .as_ref()
+                .is_none_or(|it| !table::is_shared(it) && it.label.is_empty());
             match std::mem::replace(&mut was_plain, is_plain) && is_plain {
                 true => text.split_once('\n').map_or("", |(_, rows)| rows).to_owned(),
                 false => text,

@@ -87,16 +87,16 @@ impl Pages {
 /// A table that is printed in pages, each of which is aligned by itself.
 #[derive(Default)]
 pub struct PagedTable {
-    /// How many the last printed header had.
-    columns: usize,
+    /// The words of the last printed header.
+    columns: Vec<String>,
 }
 
 impl PagedTable {
-    /// Drops the header of `page`, unless it has further columns.
+    /// Drops the header of `page`, unless it has other columns than the first ones of the last header.
     pub fn page(&mut self, page: String) -> String {
         let (header, rows) = page.split_once('\n').expect("a table has a header");
-        let columns = header.split_whitespace().count();
-        if columns <= self.columns {
+        let columns = Vec::from_iter(header.split_whitespace().map(str::to_owned));
+        if self.columns.starts_with(&columns) {
             return rows.to_owned();
         }
         self.columns = columns;
@@ -115,5 +115,6 @@ mod tests {
             ["A  B\n1  2\n", "A    B\n100  2\n", "A  B\n", "A  B  C\n1  2  3\n", "A  B\n4  5\n"];
         let printed = pages.map(|page| table.page(page.to_owned())).concat();
         assert_eq!(printed, "A  B\n1  2\n100  2\nA  B  C\n1  2  3\n4  5\n");
+        assert_eq!(table.page("A  B  D\n".to_owned()), "A  B  D\n");
     }
 }

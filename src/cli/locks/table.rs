@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 
 use crate::cli::table::aligned;
 use holdfast_base::types::text::{MAX_SHOWN_CHARS, escaped, printable, shortened};
-use holdfast_messages::pb::holdfastpb::{Forced, Lock, Place};
+use holdfast_lock::inspect::convert::wire_kind;
+use holdfast_messages::pb::holdfastpb::{Forced, Kind, Lock, Place};
+use holdfast_state_machine::RequestKind;
 
 /// The text for a missing or unknown value.
 const PLACEHOLDER: &str = "-";
@@ -24,6 +26,15 @@ pub fn holders(lock: &Lock) -> &[Place] {
 /// Whether other places can hold the lock together with `place`.
 pub fn is_shared(place: &Place) -> bool {
     place.limit > 1
+}
+
+/// A member that is not upgraded yet sends no kind.
+pub fn kind(place: &Place) -> Kind {
+    match place.kind() {
+        Kind::Unspecified if place.value_omitted == Some(true) => Kind::Election,
+        Kind::Unspecified => wire_kind(RequestKind::by_convention(&place.value, !is_shared(place))),
+        kind => kind,
+    }
 }
 
 /// `waits for NAME`, if the request of this holder does. The name is empty if the member does not show it to this user.
@@ -43,6 +54,17 @@ pub fn owner_text(place: &Place) -> String {
     }
 }
 
+/// Aligns `rows`, each with its label. That becomes the last column, if any row has one.
+pub fn with_labels(header: &[&str], rows: Vec<(Vec<String>, &str)>) -> String {
+    let has_labels = rows.iter().any(|(_, label)| !label.is_empty());
+    let header = Vec::from_iter(header.iter().copied().chain(has_labels.then_some("LABEL")));
+    let rows = rows.into_iter().map(|(mut cells, label)| {
+        cells.extend(has_labels.then(|| or_placeholder(label)));
+        cells
+    });
+    aligned(&header, rows.collect())
+}
+
 /// What follows the name of the first holder: ` and 2 others`, or nothing.
 pub fn other_holders_text(lock: &Lock) -> String {
     match lock.holding {
@@ -55,6 +77,15 @@ pub fn other_holders_text(lock: &Lock) -> String {
 /// One line per holder of each lock.
 pub fn format_locks(locks: &[Lock]) -> String {
     let rows = locks.iter().flat_map(|lock| holder_rows(lock, |_| lock.waiting.to_string()));
+    with_shares("WAITERS", rows.collect())
+}
+
+/// One line per holder of each lock, with its number of waiters and the time that the first has waited.
+pub fn format_waits(locks: &[Lock]) -> String {
+    let rows = locks.iter().flat_map(|lock| {
+        let waited = format_duration(lock.waiters.first().map_or(0, |it| it.waited_ms));
+        holder_rows(lock, move |_| format!("{} (longest {waited})", lock.waiting))
+    });
     with_shares("WAITERS", rows.collect())
 }
 
@@ -89,9 +120,9 @@ fn with_shares(last: &str, rows: Vec<Row>) -> String {
             let shares = [place.map(weight_text), slot.map(|slot| slot.to_string())];
             cells.extend(shares.map(|cell| cell.unwrap_or_else(|| PLACEHOLDER.to_owned())));
         }
-        cells
+        (cells, place.map_or("", |place| &place.label))
     });
-    aligned(&header, extended.collect())
+    with_labels(&header, extended.collect())
 }
 
 fn weight_text(place: &Place) -> String {
@@ -108,10 +139,10 @@ pub fn format_elections(elections: &[(Lock, Bytes)]) -> String {
         ["NAME", "LEADER", "ADDRESS", "LEASE", "LEFT", "LEADS", "TERM", "WAITING", "VALUE"];
     let rows = elections.iter().map(|(lock, value)| {
         let mut row = row(lock, lock.holder.as_ref(), &lock.waiting.to_string());
-        row.push(value_text(value));
-        row
+        row.push(or_placeholder(&value_text(value)));
+        (row, lock.holder.as_ref().map_or("", |place| &place.label))
     });
-    aligned(&header, rows.collect())
+    with_labels(&header, rows.collect())
 }
 
 /// One line per place in the queue of a lock. Below them are requests to release the lock, forced releases, and
@@ -145,8 +176,11 @@ pub fn format_places(lock: &Lock, value: &Bytes) -> String {
             &format!("asked for by {by} {} ago, {told}: {reason}\n", format_duration(asked.age_ms));
     }
     for forced in &lock.forced {
-        let (by, owner, reason) =
-            (releaser(forced), or_placeholder(&forced.owner), or_placeholder(&forced.reason));
+        let (by, owner, reason) = (
+            releaser(forced),
+            or_placeholder(&forced.owner) + &super::waiting::label_text(&forced.label),
+            or_placeholder(&forced.reason),
+        );
         let (token, ago) = (forced.token, format_duration(forced.age_ms));
         table += &format!("token {token} was taken from {owner} by {by} {ago} ago: {reason}\n");
     }
@@ -239,6 +273,12 @@ fn place_json(place: &Place) -> Value {
     let mut json = json!({
         "position": place.position,
         "owner": place.owner,
+        "label": place.label,
+        "kind": match kind(place) {
+            Kind::Election => "election",
+            Kind::Once => "once",
+            Kind::Lock | Kind::Unspecified => "lock",
+        },
         "user": place.user,
         "client": place.client,
         "key": String::from_utf8_lossy(&place.key),
@@ -266,6 +306,7 @@ fn forced_json(forced: &Forced) -> Value {
     json!({
         "token": forced.token,
         "owner": forced.owner,
+        "label": forced.label,
         "client": forced.client,
         "by": forced.by,
         "reason": forced.reason,

@@ -60,11 +60,20 @@ export function kindBadge({ kind }) {
 }
 
 /**
- * The client's name, and its user if that is another.
+ * The client's name, its user if that is another, and its label.
  * @param {Client} client
  */
-export function who({ label, user }) {
-  return [words(label), user !== "" && user !== label && faint(" as ", words(user))];
+export function who(client) {
+  const { owner, user } = client;
+  return [words(owner), user !== "" && user !== owner && faint(" as ", words(user)), labelOf(client)];
+}
+
+/**
+ * The label of the client's request, if it has one.
+ * @param {Client} client
+ */
+export function labelOf({ label }) {
+  return label !== "" && h("div.detail", {}, words(label));
 }
 
 /**

@@ -9,13 +9,13 @@ import { read } from "./api.js";
 const PAGE_LOCKS = 50;
 /** The limit of a read lock. */
 const UNLIMITED = 2 ** 32 - 1;
-/** The value of the callers of a job that runs once. Its waiters are standbys. */
+/** The value of the callers of a job that runs once, which means nothing to people. */
 export const ONCE = "holdfast:once";
 
 /**
- * @typedef {Partial<Record<"token" | "owner" | "user" | "client" | "waited_ms" | "held_ms", string>
+ * @typedef {Partial<Record<"token" | "owner" | "label" | "user" | "client" | "waited_ms" | "held_ms", string>
  *   & Record<"weight" | "limit" | "slot", number>>} WireClient
- * @typedef {WireClient & Partial<Record<"lease" | "ttl_seconds" | "left_ms" | "value" | "waits_for", string>
+ * @typedef {WireClient & Partial<Record<"lease" | "ttl_seconds" | "left_ms" | "value" | "kind" | "waits_for", string>
  *   & Record<"live" | "inferred", boolean>
  *   & { asked: { by?: string, reason?: string, told?: boolean } }>} WirePlace
  * @typedef {WireClient & Partial<Record<"granted" | "asked", boolean> & Record<"ended_at_ms" | "end"
@@ -117,11 +117,11 @@ function match(wire) {
 }
 
 /** @param {Place} first */
-function kind({ limit, value }) {
+function kind({ limit, request }) {
   if (limit === UNLIMITED) return "Read lock";
   if (limit > 1) return "Semaphore";
-  if (value === ONCE) return "Runs once";
-  return value ? "Election" : "Lock";
+  if (request === "KIND_ONCE") return "Runs once";
+  return request === "KIND_ELECTION" ? "Election" : "Lock";
 }
 
 /** @param {WireClient} wire */
@@ -129,7 +129,8 @@ function client(wire) {
   return {
     token: wire.token ?? "0",
     /** The best name that is known. Clients of etcd's API have no owner. */
-    label: wire.owner || wire.user || wire.client || "unknown client",
+    owner: wire.owner || wire.user || wire.client || "unknown client",
+    label: wire.label ?? "",
     user: wire.user ?? "",
     address: wire.client ?? "",
     weight: wire.weight || 1,
@@ -147,6 +148,7 @@ function place(wire) {
     ttlMs: Number(wire.ttl_seconds ?? 0) * 1000,
     leftMs: Number(wire.left_ms ?? 0),
     value: atob(wire.value ?? ""),
+    request: wire.kind,
     isDetached: !wire.live,
     hasTimes: !wire.inferred,
     asked: wire.asked,

@@ -7,6 +7,7 @@ import { CallError, Code, call } from "./api.js";
 import { utf8 } from "./bytes.js";
 import { draw, h, submitted } from "./dom.js";
 import { setPaused } from "./feed.js";
+import { labelOf } from "./places.js";
 import { line, words } from "./text.js";
 
 /** @import { Bytes } from "./bytes.js" */
@@ -50,7 +51,7 @@ function show(release, progress) {
     "dl.facts",
     {},
     [h("dt", {}, "Lock"), h("dd.name", {}, line(name))],
-    [h("dt", {}, isHolder ? "Holder" : "Waiter"), h("dd", {}, words(place.label))],
+    [h("dt", {}, isHolder ? "Holder" : "Waiter"), h("dd", {}, words(place.owner), labelOf(place))],
     [h("dt", {}, "Token"), h("dd", {}, place.token)],
   );
   const title = h("h2", { id: "release-title" }, isForce ? "Release by force" : "Ask to release");

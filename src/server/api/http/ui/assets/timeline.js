@@ -66,12 +66,12 @@ export function timeline(route, lock, past, elapsedMs, scale) {
   ]);
   if (lanes.length === 0) return card("Timeline", windows, empty("No holder in this time"));
 
-  const rows = lanes.map(({ label, key, stays }) => {
+  const rows = lanes.map(({ owner, key, stays }) => {
     const bars = stays.flatMap((it) => drawStay(it, windowMs));
     return h(
       "div.lane",
       { key },
-      h("div.owner", {}, words(distinct(label, lanes))),
+      h("div.owner", {}, words(distinct(owner, lanes))),
       h("div.track", {}, bars),
     );
   });
@@ -155,16 +155,16 @@ function chooseWindow(choice, all, past) {
  * @param {Stay[]} stays
  */
 function arrange(stays) {
-  /** @type {{ label: string, key: string, stays: Stay[] }[]} */
+  /** @type {{ owner: string, key: string, stays: Stay[] }[]} */
   const lanes = [];
   let omitted = 0;
   for (const stay of stays) {
-    const { label } = stay.client;
-    const own = lanes.filter((it) => it.label === label);
+    const { owner } = stay.client;
+    const own = lanes.filter((it) => it.owner === owner);
     const lane = own.find((it) => !it.stays.some((other) => overlap(stay, other)));
     if (lane) lane.stays.push(stay);
     else if (lanes.length === MAX_LANES) omitted += 1;
-    else lanes.push({ label, key: `${label} ${own.length}`, stays: [stay] });
+    else lanes.push({ owner, key: `${owner} ${own.length}`, stays: [stay] });
   }
   lanes.sort((a, b) => a.key.localeCompare(b.key, "en", { numeric: true }));
   return { lanes, omitted };
@@ -189,7 +189,8 @@ function overlap(one, other) {
 function drawStay(stay, windowMs) {
   const { client, entered, granted, ended, hasHeld, state, isLost, hasFailed } = stay;
   const title = [
-    `${plain(utf8(client.label))}, token ${client.token}`,
+    `${plain(utf8(client.owner))}, token ${client.token}`,
+    client.label && plain(utf8(client.label)),
     `Waited ${exactDuration(client.waitedMs)}`,
     hasHeld && `Held ${exactDuration(client.heldMs)}`,
     state,
@@ -211,17 +212,17 @@ function drawStay(stay, windowMs) {
 
 /**
  * Shortens a long beginning that other owners share, as the Pods of a Deployment do, because a lane
- * cuts its label at the end.
- * @param {string} label
- * @param {{ label: string }[]} lanes
+ * cuts its title at the end.
+ * @param {string} owner
+ * @param {{ owner: string }[]} lanes
  */
-function distinct(label, lanes) {
-  const [letters, kept, longest] = [[...label], 4, 12];
+function distinct(owner, lanes) {
+  const [letters, kept, longest] = [[...owner], 4, 12];
   const shared = lanes.map((other) => {
-    const theirs = [...other.label];
+    const theirs = [...other.owner];
     return letters.findIndex((letter, at) => letter !== theirs[at]);
   });
   const length = Math.min(...shared.filter((it) => it > longest));
-  if (length === Infinity) return label;
+  if (length === Infinity) return owner;
   return `${letters.slice(0, kept).join("")}…${letters.slice(length - 1).join("")}`;
 }

@@ -160,7 +160,7 @@ function holders(lock, actions, isReadOnly, elapsedMs) {
  */
 function queue(lock, actions, elapsedMs) {
   const waiters = lock.waiters.slice(0, MAX_ROWS);
-  const areStandbys = waiters.every((it) => it.value === ONCE);
+  const areStandbys = waiters.every((it) => it.request === "KIND_ONCE");
   const part = waiters.length < lock.waiting ? `The first ${waiters.length} of ` : "";
   const rows = table(
     "Queue",

@@ -16,7 +16,7 @@ import {
   search,
   table,
 } from "./parts.js";
-import { ending, kindBadge, lease, running, waitsFor, who } from "./places.js";
+import { ending, kindBadge, labelOf, lease, running, waitsFor, who } from "./places.js";
 import { readLocks, readRecent } from "./read-locks.js";
 import { address, changed } from "./route.js";
 import { line, words } from "./text.js";
@@ -43,7 +43,7 @@ export function locksView(route, { rights }) {
     return { ...page, links: page.locks.map(link), recent };
   };
   const feed = new Feed(load, text ? SEARCH_INTERVAL_MS : undefined);
-  const field = search("Search names and owners", route, "search");
+  const field = search("Search names, owners and labels", route, "search");
   const orders = choices("Order", route, "order", [
     ["", "Longest wait"],
     ["name", "Name"],
@@ -164,7 +164,8 @@ function rows({ locks, matches }, links, elapsedMs) {
 /** @param {Page["matches"][number]} client */
 function found(client) {
   if (!client) return NONE;
-  return [words(client.label), client.holds ? badge("good", "Holds") : badge("warn", "Waits")];
+  const role = client.holds ? badge("good", "Holds") : badge("warn", "Waits");
+  return [words(client.owner), role, labelOf(client)];
 }
 
 /** @param {Lock} lock */
@@ -176,9 +177,10 @@ function permits({ kind, heldWeight, limit }) {
 function holder({ holders: [first], holding }) {
   if (!first) return badge("bad", "Blocked");
   return [
-    words(first.label),
+    words(first.owner),
     holding > 1 && faint(` and ${count(holding - 1)} more`),
     first.asked && badge("warn", "Asked"),
+    labelOf(first),
     waitsFor(first),
   ];
 }
