@@ -22,6 +22,6 @@ final class Labels {
 
   /** What follows the name of a lock or an owner in a message. */
   static String suffix(String label) {
-    return label.isEmpty() ? "" : " (label \"" + label + "\")";
+    return label.isEmpty() ? "" : " (label " + Text.quoted(label) + ")";
   }
 }

@@ -35,9 +35,9 @@ final class LongWait {
         Level.WARNING,
         "blocking",
         () ->
-            "\"%s\"%s has kept others waiting for %s s; it was taken %s s ago %s; %s"
+            "%s%s has kept others waiting for %s s; it was taken %s s ago %s; %s"
                 .formatted(
-                    blocking.name("name"),
+                    Text.quoted(blocking.name("name")),
                     Labels.suffix(ticket.label),
                     blocking.integer("waited_ms") / 1000,
                     held,
@@ -56,10 +56,10 @@ final class LongWait {
 
   private static String waiters(Json blocking) {
     String counts =
-        blocking.integer("waiting") + " waiting and " + blocking.integer("gave_up") + " gave up";
+        blocking.integer("waiting") + " still waiting and " + blocking.integer("gave_up") + " given up";
     Json waiter = blocking.get("waiter");
     return blocking.has("waiter")
-        ? counts + ", such as \"" + waiter.text("owner") + '"' + Labels.suffix(waiter.text("label"))
+        ? counts + ", such as " + Text.quoted(waiter.text("owner")) + Labels.suffix(waiter.text("label"))
         : counts;
   }
 }

@@ -3,7 +3,7 @@ package holdfast.client;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** Makes names, owners and reasons safe for terminals and logs. */
+/** Makes names, labels, owners and reasons safe for terminals and logs. */
 final class Text {
   /** These move the cursor, break the line, reorder it, or are half a surrogate pair. */
   private static final Pattern UNPRINTABLE =
@@ -16,6 +16,11 @@ final class Text {
     return UNPRINTABLE
         .matcher(text)
         .replaceAll(found -> Matcher.quoteReplacement(escape(found.group().charAt(0))));
+  }
+
+  /** No text can end its quotes early, and so pass for a further part of the message. */
+  static String quoted(String text) {
+    return '"' + text.replace("\\", "\\\\").replace("\"", "\\\"") + '"';
   }
 
   private static String escape(char character) {

@@ -126,7 +126,7 @@ final class Ticket {
 
   /** Its names, for people. */
   String names() {
-    return wants.stream().map(it -> "\"" + it.name + "\"").collect(joining(", "));
+    return wants.stream().map(it -> Text.quoted(it.name)).collect(joining(", "));
   }
 
   /** Its names with its label. */
@@ -136,7 +136,7 @@ final class Ticket {
 
   /** Where it was made, for people. */
   String origin() {
-    return (site == null ? "" : "at " + site + " ") + "in the thread \"" + caller.getName() + '"';
+    return (site == null ? "" : "at " + site + " ") + "in the thread " + Text.quoted(caller.getName());
   }
 
   boolean isTry() {

@@ -93,8 +93,8 @@ final class Waits {
       return "the holder is unknown";
     }
     Busy.Holder holder = obstacle.holder();
-    return "\"%s\" is held by \"%s\"%s with token %s"
-        .formatted(obstacle.name(), holder.owner(), Labels.suffix(holder.label()), holder.token());
+    return "%s is held by %s%s with token %s"
+        .formatted(Text.quoted(obstacle.name()), Text.quoted(holder.owner()), Labels.suffix(holder.label()), holder.token());
   }
 
   void begin(Ticket ticket) {
