@@ -36,9 +36,14 @@ const METHODS: [&str; 13] = [
     "holdfast.v1.Locks.Watch",
     "holdfast.v1.Losses.Report",
 ];
-/// The messages that `Client::queue` returns to programs. They may gain fields.
-const EXPORTED: [&str; 4] =
-    [".holdfast.v1.Forced", ".holdfast.v1.Lock", ".holdfast.v1.Place", ".holdfast.v1.ReleaseWish"];
+/// The types that `Client::queue` returns to programs. They may gain fields or variants.
+const EXPORTED: [&str; 5] = [
+    ".holdfast.v1.Forced",
+    ".holdfast.v1.Kind",
+    ".holdfast.v1.Lock",
+    ".holdfast.v1.Place",
+    ".holdfast.v1.ReleaseWish",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={PROTO}");
@@ -55,6 +60,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     for message in EXPORTED {
         config.type_attribute(message, "#[non_exhaustive]");
     }
+    // Each hold keeps two copies of its Granted, and this field is many times as large as the rest.
+    config.boxed(".holdfast.v1.SessionResponse.Granted.obstacle");
     Ok(config.compile_fds(descriptors)?)
 }
 

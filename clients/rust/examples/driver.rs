@@ -9,7 +9,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures::FutureExt;
-use holdfast_client::{Client, Config, Error, Grant, Held, Request, Txn};
+use holdfast_client::{
+    Client, Config, Error, Grant, Held, Kind, LockEvent, LockPhase, Request, Txn,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -60,6 +62,8 @@ struct Command {
     force: bool,
     abort: bool,
     blocks: bool,
+    label: String,
+    hook: Option<Hook>,
 }
 
 impl Command {
@@ -86,6 +90,42 @@ struct Want {
     kind: String,
     limit: Option<u32>,
     weight: Option<u32>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+struct Hook {
+    label: String,
+    sleep: f64,
+    fail: bool,
+}
+
+impl Hook {
+    fn call(&self, event: &mut LockEvent) {
+        if event.phase == LockPhase::Requested && event.label.is_empty() {
+            event.label.clone_from(&self.label);
+        }
+        let kind = match event.kind {
+            Kind::Lock => "lock",
+            Kind::Election => "election",
+            Kind::Once => "once",
+            other => other.as_str_name(),
+        };
+        let obstacle = event.obstacle.as_ref().map(|busy| {
+            let holder = busy.holder.clone().unwrap_or_default();
+            json!({"name": text(&busy.name), "owner": holder.owner, "label": holder.label, "token": holder.token})
+        });
+        let fields = json!({
+            "id": "hook", "event": "hook", "at": boot_time().as_secs_f64(),
+            "phase": event.phase.as_str(), "kind": kind, "label": event.label,
+            "names": Vec::from_iter(event.names.iter().map(|name| text(name))),
+            "waited": event.waited.as_secs_f64(), "held": event.held.as_secs_f64(),
+            "outcome": event.outcome.map(|it| it.as_str()), "token": event.token, "obstacle": obstacle,
+        });
+        println!("{fields}");
+        std::thread::sleep(Duration::from_secs_f64(self.sleep));
+        assert!(!self.fail, "the hook has failed");
+    }
 }
 
 /// A command, and what later commands need of it.
@@ -151,7 +191,10 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
         }
         "acquire" => {
             let requests = command.wants.iter().map(|want| request(hf(), want));
-            let mut request = requests.fold(hf().all([""; 0]), Request::and);
+            let mut request = requests.fold(hf().all([""; 0]), Request::and).label(&command.label);
+            if !value.is_empty() {
+                request = request.value(value);
+            }
             if let Some(wait) = command.wait {
                 request = request.wait(seconds(wait));
             }
@@ -165,11 +208,13 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
             return ended.unwrap_or(Ok(recovered));
         }
         "lead" => {
-            let (election, call) = (hf().election(name).value(value), call.clone());
+            let (election, call) =
+                (hf().election(name).value(value).label(&command.label), call.clone());
             election.lead(async move |held| work(call.clone(), held, None).await).await??;
         }
         "shards" => {
-            let (group, call) = (hf().group(name, &command.member)?, call.clone());
+            let (group, call) =
+                (hf().group(name, &command.member)?.label(&command.label), call.clone());
             let work = async move |shard, held| work(call.clone(), held, Some(shard)).await;
             group.shards(command.count, work).await??;
         }
@@ -264,12 +309,15 @@ fn connect(command: &Command) -> Result<Client, Error> {
     if let Some(watchdog) = command.watchdog {
         config = config.watchdog(seconds(watchdog));
     }
+    if let Some(hook) = command.hook.clone() {
+        config = config.on_lock(move |event| hook.call(event));
+    }
     config.build()
 }
 
 async fn once(hf: &Client, call: Arc<Call>) -> Result<Value, Error> {
     let command = &call.command;
-    let mut once = hf.once(&command.name, &command.run);
+    let mut once = hf.once(&command.name, &command.run).label(&command.label);
     if let Some(attempts) = command.attempts {
         once = once.attempts(attempts);
     }
@@ -484,7 +532,11 @@ fn failure(error: Error) -> Value {
         Error::Unrecorded(_) => "unrecorded",
         _ => "other",
     };
-    json!({"error": kind, "message": error.to_string()})
+    let mut fields = json!({"error": kind, "message": error.to_string()});
+    if let Error::Busy(busy) = error {
+        fields["holder_label"] = busy.holder.map(|holder| holder.label).into();
+    }
+    fields
 }
 
 fn text(bytes: &[u8]) -> String {

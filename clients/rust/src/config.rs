@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 use crate::client::Client;
 use crate::dial::{Connector, Tls};
 use crate::error::Error;
+use crate::hook::{Hook, LockEvent};
 use crate::login::Login;
 use crate::machine::{Grace, Settings};
 use crate::password::Password;
@@ -56,6 +57,7 @@ pub struct Config {
     connector: Option<Connector>,
     clock: Clock,
     runtime: Option<Handle>,
+    hook: Option<Hook>,
 }
 
 impl Default for Config {
@@ -83,6 +85,7 @@ impl Default for Config {
             connector: None,
             clock: Arc::new(boot_time),
             runtime: None,
+            hook: None,
         }
     }
 }
@@ -241,6 +244,30 @@ impl Config {
         self
     }
 
+    /// Calls `hook` when a lock is requested, when its wait ends, and when its hold ends. That includes the requests of
+    /// `once`, `lead` and `shards`, but not the memberships of groups. A client has one hook, so this replaces an earlier one.
+    ///
+    /// The hook runs in the task that polls the request or drops its last guard, so it sees the current span. A slow one
+    /// delays that task, but neither a renewal nor the next holder. A panic, or a label of more than 256 bytes, changes
+    /// nothing for the request, and logs `holdfast_client::hook` at most once a minute.
+    ///
+    /// `docs/examples/rust/telemetry.rs` connects the hook to OpenTelemetry and Prometheus.
+    ///
+    /// ```
+    /// # fn current_request_id() -> String { String::new() }
+    /// use holdfast_client::{Config, LockPhase};
+    ///
+    /// let config = Config::default().on_lock(|event| match (event.phase, &event.obstacle) {
+    ///     (LockPhase::Requested, _) if event.label.is_empty() => event.label = current_request_id(),
+    ///     (LockPhase::Waited, Some(obstacle)) => println!("waited {:?}: {obstacle}", event.waited),
+    ///     _ => {}
+    /// });
+    /// ```
+    pub fn on_lock(mut self, hook: impl Fn(&mut LockEvent) + Send + Sync + 'static) -> Config {
+        self.hook = Some(Arc::new(hook));
+        self
+    }
+
     /// Renews more often than every quarter of the TTL, or every 15 s.
     pub fn ping_interval(mut self, interval: Duration) -> Config {
         self.settings.ping_interval = Some(interval);
@@ -346,6 +373,7 @@ impl Config {
             clock: self.clock,
             runtime: self.runtime,
             has_worker,
+            hook: self.hook,
         })
     }
 }

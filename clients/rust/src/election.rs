@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::held::Held;
 use crate::outcome::{Outcome, pause_before_next};
 use crate::pb::holdfast::observe_response::Response;
-use crate::pb::holdfast::{ObserveRequest, ObserveResponse};
+use crate::pb::holdfast::{Kind, ObserveRequest, ObserveResponse};
 use crate::request::Request;
 use crate::tasks::Changes;
 use crate::work::refuse_deadlock;
@@ -18,7 +18,7 @@ const MAX_UNREAD: usize = 64;
 impl Client {
     /// The election `name`. It is the exclusive lock of that name, so the leader's term is its token.
     pub fn election(&self, name: impl AsRef<[u8]>) -> Election {
-        Election(self.lock(name))
+        Election(self.lock(name).of_kind(Kind::Election))
     }
 
     /// Follows the leader of the election `name`, through outages and changes of member.
@@ -68,6 +68,11 @@ impl Election {
         Election(self.0.value(value))
     }
 
+    /// As [`Request::label`], for each term.
+    pub fn label(self, label: impl Into<String>) -> Election {
+        Election(self.0.label(label))
+    }
+
     /// Runs `work` in each term of this candidate, until it returns by itself. Then it resigns.
     ///
     /// A loss, or another client's request to leave, drops `work`. Once all clones of its guard are dropped too, the
@@ -87,7 +92,7 @@ impl Election {
         refuse_deadlock(&request)?;
         loop {
             let waiter = request.clone().enter()?;
-            let view = waiter.0.view.clone();
+            let view = waiter.ticket.view.clone();
             let term = async {
                 let held = waiter.granted().await?;
                 drop(waiter);

@@ -5,6 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use tonic::{Code, Status};
 
+use crate::events::shown_label;
 use crate::pb::holdfast::session_response::lost;
 use crate::pb::holdfast::{self as pb, Reason};
 
@@ -215,16 +216,23 @@ pub fn root_cause(mut error: &dyn std::error::Error) -> String {
     error.to_string()
 }
 
-/// A lock that was not granted.
+/// A lock that was not granted, or what has kept a request waiting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Busy {
     /// The first name that was not free. After a wait whose holder is unknown, the request's first name.
     pub name: Bytes,
-    /// The first holder. A wait reads it up to two seconds before its end, and has `None` if no response came in time.
+    /// The first holder, whose `label` names its request. A wait asks for it within its last second, and has `None` if no
+    /// response came.
     pub holder: Option<pb::Place>,
-    /// The length of the queue without this request, or 0 if the holder is unknown.
+    /// The number of queue entries before this request, or 0 if the holder is unknown.
     pub position: i64,
+}
+
+impl Busy {
+    pub(crate) fn reported(busy: pb::session_response::Busy) -> Box<Busy> {
+        Box::new(Busy { name: busy.name, holder: busy.holder, position: busy.position })
+    }
 }
 
 impl fmt::Display for Busy {
@@ -237,12 +245,17 @@ impl fmt::Display for Busy {
 
 /// Says who holds a lock.
 pub(crate) fn holder_text(holder: Option<&pb::Place>) -> String {
-    let Some(pb::Place { owner, lease, token, .. }) = holder else {
-        return "its holder is unknown".to_owned();
-    };
-    match owner.is_empty() {
-        true => format!("it is held by lease {lease:x} (token {token})"),
-        false => format!("it is held by {} (token {token})", owner.escape_debug()),
+    match holder {
+        Some(place) => format!("it is held by {} (token {})", client_text(place), place.token),
+        None => "its holder is unknown".to_owned(),
+    }
+}
+
+/// The owner of a queue entry, and its label.
+pub(crate) fn client_text(pb::Place { owner, lease, label, .. }: &pb::Place) -> String {
+    match (owner.is_empty(), shown_label(label)) {
+        (true, label) => format!("lease {lease:x}{label}"),
+        (false, label) => format!("{}{label}", owner.escape_debug()),
     }
 }
 
@@ -343,6 +356,14 @@ mod tests {
     fn a_reason_stays_on_its_line() {
         let loss = Loss { reason: "Zoë's \"fix\"\n\x1b[2J".into(), ..Loss::new(Cause::Forced) };
         assert_eq!(loss.to_string(), r#"the lock was lost: Zoë's "fix"\n\u{1b}[2J"#);
+    }
+
+    #[test]
+    fn a_busy_lock_names_the_label_of_its_holder_as_text() {
+        let (owner, label) = ("vm:7".to_owned(), "a\"\n\x1b[2J".to_owned());
+        let holder = Some(pb::Place { owner, label, token: 5, ..pb::Place::default() });
+        let expected = r#"lock "x" is busy: it is held by vm:7 (label "a\"\n\u{1b}[2J") (token 5)"#;
+        assert_eq!(Busy { name: "x".into(), holder, position: 1 }.to_string(), expected);
     }
 
     #[test]

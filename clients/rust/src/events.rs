@@ -5,15 +5,17 @@ use std::sync::Mutex;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
+use bytes::Bytes;
 use log::Level;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::error::Cause;
+use crate::error::{Cause, client_text};
 use crate::flight::locked;
 use crate::machine::{Status, Update};
-use crate::pb::holdfast::session_response::Granted;
+use crate::pb::holdfast::session_response::{Blocking, Granted};
 use crate::state::State;
+use crate::work::Role;
 
 /// While the logger is blocked, further events are dropped.
 const MAX_UNLOGGED: usize = 16_384;
@@ -80,7 +82,9 @@ impl Reporter {
         }
     }
 
-    pub fn update(&mut self, events: &Events, state: &State, update: &Update) {
+    /// Reports an `update` that comes at `now`, before it is applied to `state`.
+    pub fn update(&mut self, events: &Events, state: &State, update: &Update, now: Duration) {
+        let shown = |granted| shown_hold(granted, &state.label);
         match (update, &state.outcome) {
             (Update::Granted { granted, .. }, _) => {
                 let (before, token) = (self.highest_before, granted.token);
@@ -107,6 +111,15 @@ impl Reporter {
             (Update::Left(_), Some(Ok((_, granted)))) => {
                 events.emit(Level::Debug, "released", format_args!("released {}", shown(granted)));
             }
+            (Update::Blocking(blocking), _)
+                if state.role == Role::Job && state.blocking.is_none() =>
+            {
+                let text = blocking_text(blocking, &state.label);
+                let seconds = now.saturating_sub(state.granted_at).as_secs();
+                let site = state.site.map(|site| format!(" at {site}")).unwrap_or_default();
+                let text = format_args!("{text}; it was taken {seconds} s ago{site}");
+                events.emit(Level::Warn, "blocking", text);
+            }
             _ => {}
         }
     }
@@ -118,10 +131,30 @@ pub(crate) fn shown_name(name: &[u8]) -> String {
     format!("{:?}{rest}", String::from_utf8_lossy(shown))
 }
 
+pub(crate) fn shown_names(names: &[Bytes]) -> String {
+    Vec::from_iter(names.iter().map(|name| shown_name(name))).join(" and ")
+}
+
+/// What follows the name of a lock or an owner: ` (label "TEXT")`, or nothing.
+pub(crate) fn shown_label(label: &str) -> String {
+    if label.is_empty() { String::new() } else { format!(" (label {label:?})") }
+}
+
+/// Says which clients a hold with this `label` has kept waiting.
+pub(crate) fn blocking_text(blocking: &Blocking, label: &str) -> String {
+    let Blocking { name, waited_ms, waiting, gave_up, waiter, .. } = blocking;
+    let (name, label, seconds) = (shown_name(name), shown_label(label), waited_ms / 1000);
+    let example = waiter.as_ref().map(|it| format!(", such as {}", client_text(it)));
+    format!(
+        "lock {name}{label} has kept others waiting for {seconds} s; {waiting} still waiting and {gave_up} given up{}",
+        example.unwrap_or_default()
+    )
+}
+
 /// Costs nothing unless the event is logged.
-fn shown(granted: &Granted) -> impl fmt::Display {
-    fmt::from_fn(|formatter| {
+fn shown_hold(granted: &Granted, label: &str) -> impl fmt::Display {
+    fmt::from_fn(move |formatter| {
         granted.places.iter().try_for_each(|it| write!(formatter, "{} ", shown_name(&it.name)))?;
-        write!(formatter, "with token {}", granted.token)
+        write!(formatter, "with token {}{}", granted.token, shown_label(label))
     })
 }

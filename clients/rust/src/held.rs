@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use crate::client::Client;
 use crate::error::{Cause, Error, Loss};
+use crate::hook::{Announced, Trace};
 use crate::machine::{self, Asked, Event};
 use crate::pb::holdfast::session_request::Relax;
 use crate::pb::holdfast::session_response::Held as Place;
@@ -56,6 +57,8 @@ use crate::work::{Enclosing, Origin, Role, as_work_of, note_result};
 pub struct Held {
     grant: Grant,
     pub(crate) ticket: Arc<Ticket>,
+    /// Dropped after the ticket.
+    _trace: Option<Arc<Trace>>,
 }
 
 /// The token and the state of a hold. Unlike a [`Held`], a clone of this does not keep the locks.
@@ -86,30 +89,27 @@ pub(crate) struct Ticket {
 pub(crate) struct View {
     pub session: Arc<Session>,
     ticket: machine::Ticket,
-    state: SharedState,
+    pub state: SharedState,
 }
 
 impl Held {
-    pub(crate) async fn granted(ticket: Arc<Ticket>) -> Result<Held, Error> {
-        let view = ticket.view.clone();
-        if view.session.is_inherited() {
+    pub(crate) async fn granted(
+        ticket: &Arc<Ticket>,
+        trace: Option<&Arc<Trace>>,
+    ) -> Result<Held, Error> {
+        if ticket.view.session.is_inherited() {
             return Err(Loss::new(Cause::Forked).into());
         }
-        let (lease, mut granted) = note_result(view.wait_for(|state| state.outcome.clone()).await)?;
-        granted.places.sort_by_key(|place| ticket.names.iter().position(|it| *it == place.name));
-        if !granted.places.iter().map(|place| &place.name).eq(&ticket.names) {
-            return Err(Error::Unavailable("a member has granted other names".to_owned()));
+        let grant = ticket.granted().await;
+        if let Some(trace) = trace {
+            trace.note_result(grant.as_ref().map(Grant::token));
         }
-        let (token, revision, places) = (granted.token, granted.revision, granted.places.into());
-        let grant = Grant {
-            generation: view.session.route.generation(),
-            view,
-            token,
-            revision,
-            lease,
-            places,
-        };
-        Ok(Held { grant, ticket })
+        Ok(Held { grant: grant?, ticket: ticket.clone(), _trace: trace.cloned() })
+    }
+
+    /// A guard for a task of the library. Dropping it never calls the hook.
+    pub(crate) fn for_background(&self) -> Held {
+        Held { grant: self.grant(), ticket: self.ticket.clone(), _trace: None }
     }
 
     /// A handle that does not keep the locks.
@@ -172,7 +172,7 @@ impl Drop for StopOnDrop<'_> {
             state.modify(|state| state.was_interrupted = true);
             // What the work has started runs until its callbacks have stopped it.
             if state.borrow().aborts > 0 {
-                let held = self.held.clone();
+                let held = self.held.for_background();
                 session.runtime.spawn(async move {
                     held.view.wait_for(|it| (it.aborts == 0).then_some(())).await
                 });
@@ -364,12 +364,29 @@ impl fmt::Debug for Grant {
 }
 
 impl Ticket {
-    pub fn enter(Request { client, wish, role, site }: Request) -> Result<Ticket, Error> {
+    /// Also returns the trace for the hook, if the client has one.
+    pub fn enter(request: Request) -> Result<(Ticket, Option<Arc<Trace>>), Error> {
+        let Request { client, mut wish, role, site, is_background } = request;
         let session = client.session()?.clone();
+        let announced = if is_background { None } else { Announced::new(&session, &mut wish) };
         let names = wish.wants.iter().map(|want| want.name.clone()).collect();
         let origin = Origin { role, site, enclosing: Enclosing::here(&session) };
         let (ticket, state) = session.enter(wish, origin);
-        Ok(Ticket { view: View { session, ticket, state }, names, role, client })
+        let view = View { session, ticket, state };
+        let trace = announced.map(|it| it.entered(view.clone()));
+        Ok((Ticket { view, names, role, client }, trace))
+    }
+
+    async fn granted(&self) -> Result<Grant, Error> {
+        let view = self.view.clone();
+        let (lease, mut granted) = note_result(view.wait_for(|state| state.outcome.clone()).await)?;
+        granted.places.sort_by_key(|place| self.names.iter().position(|it| *it == place.name));
+        if !granted.places.iter().map(|place| &place.name).eq(&self.names) {
+            return Err(Error::Unavailable("a member has granted other names".to_owned()));
+        }
+        let (token, revision, places) = (granted.token, granted.revision, granted.places.into());
+        let generation = view.session.route.generation();
+        Ok(Grant { view, token, revision, lease, generation, places })
     }
 }
 

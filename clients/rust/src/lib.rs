@@ -25,6 +25,7 @@
 //! | keep configuration, and follow it | [`Client::put`], [`Client::view`], [`Client::watch`] |
 //! | announce a service | [`Client::publish`] |
 //! | look without joining | [`Client::queue`], [`Client::members`] |
+//! | find the request that blocks another, trace and measure waits | [`Request::label`], [`Config::on_lock`] |
 //! | let running jobs finish at a shutdown | [`Client::close_after`] |
 //! | test your program | [`testing::Member`] |
 //!
@@ -69,6 +70,7 @@ mod events;
 mod flight;
 mod group;
 mod held;
+mod hook;
 #[doc(hidden)]
 pub mod internal;
 mod keys;
@@ -98,9 +100,10 @@ pub use election::{Election, Leader, Observer};
 pub use error::{Busy, Cause, Error, Loss};
 pub use group::Group;
 pub use held::{Grant, Held};
+pub use hook::{LockEvent, LockOutcome, LockPhase};
 pub use keys::{Snapshot, Txn, Update, View, Watch};
 pub use machine::{Asked, Closed, Lease, Status};
 pub use once::{Attempt, Done, Once, Retrying};
 pub use pb::holdfast::session_response::Held as Place;
-pub use pb::holdfast::{Forced, Lock, Place as QueueEntry, Reason, ReleaseWish};
+pub use pb::holdfast::{Forced, Kind, Lock, Place as QueueEntry, Reason, ReleaseWish};
 pub use request::{Request, Waiter};

@@ -9,7 +9,9 @@ use bytes::Bytes;
 use crate::client::Client;
 use crate::error::Error;
 use crate::held::{Held, Ticket};
+use crate::hook::Trace;
 use crate::machine::{Asked, Wish};
+use crate::pb::holdfast::Kind;
 use crate::pb::holdfast::session_request::Want;
 use crate::work::{Role, refuse_deadlock};
 
@@ -22,7 +24,8 @@ const RELEASE_TIME: Duration = Duration::from_secs(3);
 /// its lease ends. It fails if another client removes its entry. Dropping the future of a waiter leaves the queue.
 ///
 /// After 30 s, a waiter logs the warning `holdfast_client::waiting`. That names the holder, the line that has made the
-/// request, and the locks of the enclosing calls of `run`, so two such warnings show a deadlock.
+/// request, and the locks of the enclosing calls of `run`, so two such warnings show a deadlock. A holder that has kept
+/// others waiting for 10 s logs `holdfast_client::blocking` once, with its label and the line that has taken the lock.
 ///
 /// ```no_run
 /// # async fn example(hf: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
@@ -40,12 +43,20 @@ pub struct Request {
     pub(crate) wish: Wish,
     pub(crate) role: Role,
     pub(crate) site: &'static Location<'static>,
+    /// A task of the library makes it, so the hook must not run for it.
+    pub(crate) is_background: bool,
 }
 
 impl Request {
     #[track_caller]
     pub(crate) fn new(client: Client) -> Request {
-        Request { client, wish: Wish::default(), role: Role::Job, site: Location::caller() }
+        let wish = Wish { kind: Kind::Lock, ..Wish::default() };
+        Request { client, wish, role: Role::Job, site: Location::caller(), is_background: false }
+    }
+
+    pub(crate) fn of_kind(mut self, kind: Kind) -> Request {
+        self.wish.kind = kind;
+        self
     }
 
     pub(crate) fn standby(mut self) -> Request {
@@ -60,7 +71,7 @@ impl Request {
     }
 
     /// Also takes the names of `other`, up to 16 in total. All are granted together with one token. If both have a
-    /// [`wait`](Request::wait), the shorter counts.
+    /// [`wait`](Request::wait), the shorter counts. If both have a [`label`](Request::label), the first counts.
     ///
     /// Such requests cannot deadlock each other. But one occupies its free names while it waits for the others, so it
     /// can deadlock with code that takes the same locks one inside the other, even in sorted order.
@@ -68,6 +79,19 @@ impl Request {
         self.wish.wants.extend(other.wish.wants);
         self.wish.wait = self.wish.wait.into_iter().chain(other.wish.wait).min();
         self.wish.plain_keys |= other.wish.plain_keys;
+        if self.wish.label.is_empty() {
+            self.wish.label = other.wish.label;
+        }
+        self
+    }
+
+    /// Names this request, for example by a trace id or an order, in at most 256 bytes. A longer label fails the request with
+    /// [`Error::Invalid`].
+    ///
+    /// Every user who may read the lock sees the label beside the owner: in [`Error::Busy`], in warnings, in
+    /// `holdfast locks show`, and in the history. [`Config::on_lock`](crate::Config::on_lock) can set it for all requests.
+    pub fn label(mut self, label: impl Into<String>) -> Request {
+        self.wish.label = label.into();
         self
     }
 
@@ -151,14 +175,19 @@ impl Request {
     ///
     /// Only in a forked child that cannot start its session. [`Waiter::granted`] has the others.
     pub fn enter(self) -> Result<Waiter, Error> {
-        Ok(Waiter(Arc::new(Ticket::enter(self)?)))
+        let (ticket, trace) = Ticket::enter(self)?;
+        Ok(Waiter { ticket: Arc::new(ticket), trace })
     }
 }
 
 /// A request in its queue. Dropping it leaves, unless a [`Held`] came from it.
 #[derive(Debug)]
 #[must_use = "dropping a waiter leaves the queue"]
-pub struct Waiter(pub(crate) Arc<Ticket>);
+pub struct Waiter {
+    pub(crate) ticket: Arc<Ticket>,
+    /// Dropped after the ticket.
+    trace: Option<Arc<Trace>>,
+}
 
 impl Waiter {
     /// Waits for the grant. The locks stay until both the guard and this waiter are dropped.
@@ -167,11 +196,11 @@ impl Waiter {
     ///
     /// As [`Request::acquire`].
     pub async fn granted(&self) -> Result<Held, Error> {
-        Held::granted(self.0.clone()).await
+        Held::granted(&self.ticket, self.trace.as_ref()).await
     }
 
     /// As [`Grant::asked`](crate::Grant::asked).
     pub async fn asked(&self) -> Asked {
-        self.0.view.asked().await
+        self.ticket.view.asked().await
     }
 }

@@ -1,6 +1,7 @@
 //! The state of one request, which its guards share with the session.
 
 use std::collections::VecDeque;
+use std::panic::Location;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::error::{Busy, Cause, Error, Loss};
 use crate::flight::locked;
 use crate::machine::{Asked, Update};
-use crate::pb::holdfast::session_response::Granted;
+use crate::pb::holdfast::session_response::{Blocking, Granted};
 use crate::work::Role;
 
 /// A request keeps this many unread requests to leave. Further ones replace the oldest.
@@ -21,10 +22,17 @@ pub(crate) struct State {
     pub role: Role,
     /// The work of a job has made this request.
     pub is_nested: bool,
-    /// What kept it waiting shortly before the end of its wait.
+    pub label: String,
+    /// Where the request was made.
+    pub site: Option<&'static Location<'static>>,
+    /// The latest that the cluster has named.
     pub obstacle: Option<Box<Busy>>,
     /// The lease and the grant, or why there is none.
     pub outcome: Option<Result<(i64, Granted), Error>>,
+    /// On the client's clock.
+    pub granted_at: Duration,
+    /// The first report that this hold keeps others waiting.
+    pub blocking: Option<Box<Blocking>>,
     pub loss: Option<Loss>,
     /// The end of the grace after that loss, on the client's clock.
     pub grace_until: Duration,
@@ -62,9 +70,11 @@ impl State {
         match update {
             Update::Granted { lease, granted } => self.outcome = Some(Ok((lease, granted))),
             Update::Failed(Error::Busy(busy)) => {
-                self.outcome = Some(Err(Error::Busy(self.obstacle.take().unwrap_or(busy))));
+                self.outcome = Some(Err(Error::Busy(self.obstacle.clone().unwrap_or(busy))));
             }
             Update::Failed(error) => self.outcome = Some(Err(error)),
+            Update::Obstacle(obstacle) => self.obstacle = Some(obstacle),
+            Update::Blocking(blocking) => _ = self.blocking.get_or_insert(blocking),
             Update::Asked(asked) => {
                 if self.asked.len() == MAX_ASKED {
                     self.asked.pop_front();

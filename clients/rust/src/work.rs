@@ -25,7 +25,7 @@ thread_local! {
 /// What a request is for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// A drain lets its work finish, and a long wait is logged.
+    /// A drain lets its work finish, and a long wait is logged, as is a hold that blocks others.
     #[default]
     Job,
     /// A job that is expected to wait long, as a command does.

@@ -86,7 +86,8 @@ impl Client {
             }
         });
         let (name, member) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(member));
-        Ok(Group { changes, is_used, last: BTreeSet::new(), client: self.clone(), name, member })
+        let (last, client, label) = (BTreeSet::new(), self.clone(), String::new());
+        Ok(Group { changes, is_used, last, client, name, member, label })
     }
 }
 
@@ -110,9 +111,15 @@ pub struct Group {
     client: Client,
     name: Bytes,
     member: Bytes,
+    label: String,
 }
 
 impl Group {
+    /// As [`Request::label`], for the locks of [`Group::shards`].
+    pub fn label(self, label: impl Into<String>) -> Group {
+        Group { label: label.into(), ..self }
+    }
+
     /// Waits until the members differ from those last returned, and returns the ids of the oldest 1,000. The workers of
     /// [`Group::shards`] are not among them. Dropping the future loses nothing.
     ///
@@ -141,7 +148,7 @@ fn ids<'a>(holders: impl Iterator<Item = &'a Place>) -> BTreeSet<Bytes> {
 /// Holds a membership, and enters again after each loss. It stays out while any works are `hung`.
 async fn stay(request: Request, mut hung: watch::Receiver<usize>) -> Error {
     let mut request = request.standby();
-    request.wish.unwatched = true;
+    (request.wish.unwatched, request.is_background) = (true, true);
     loop {
         let has_hung = *hung.borrow_and_update() > 0;
         let held = match OptionFuture::from((!has_hung).then(|| request.clone().acquire())).await {

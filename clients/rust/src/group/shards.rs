@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::{Group, WORKERS, lock_name, stay};
 use crate::error::{Cause, Error};
 use crate::held::{Grant, Held};
-use crate::machine::FEWEST_MEMBERS;
+use crate::machine::{FEWEST_MEMBERS, check_label};
 use crate::outcome::{Outcome, pause_before_next};
 use crate::pb::holdfast::follow_request::{self, Subject};
 use crate::pb::holdfast::{FollowRequest, FollowResponse, Reason};
@@ -51,7 +51,8 @@ impl Group {
             let text = format!("a group can have 1 to {MAX_SHARDS} shards, not {count}");
             return Err(Error::Invalid(text));
         }
-        let Group { changes, client, name, member, .. } = self;
+        check_label(&self.label).map_err(Error::Invalid)?;
+        let Group { changes, client, name, member, label, .. } = self;
         drop(changes);
         let (session, (hung, followed)) = (client.session()?.clone(), watch::channel(0));
         let membership =
@@ -78,7 +79,8 @@ impl Group {
             for shard in share {
                 owned.entry(shard).or_insert_with(|| {
                     let lock = client.lock(lock_name(&name, &format!("/shard-{shard}")));
-                    let (task, handle) = abortable(own(lock, shard, hung.clone(), &work));
+                    let (task, handle) =
+                        abortable(own(lock.label(&label), shard, hung.clone(), &work));
                     running.push(task);
                     handle
                 });

@@ -15,13 +15,15 @@ pub use self::writes::Unwritten;
 pub use crate::config::TWO_PASSWORDS;
 pub use crate::error::{CLUSTER, NO_USER, root_cause};
 pub use crate::login::{Login, TOKEN};
+pub use crate::machine::check_label;
 pub use crate::password::Password;
 pub use crate::route::with_default_port;
 pub use crate::system::boot_time;
 
+use crate::events::blocking_text;
 use crate::machine::{Event, Grace};
 use crate::work::Role;
-use crate::{Cause, Client, Closed, Config, Error, Grant, Held, Loss, Request};
+use crate::{Cause, Client, Closed, Config, Error, Grant, Held, Kind, Loss, Request};
 
 /// Ends a hold whose job the command has stopped by its own clock, so that its release is reported as a loss. Does
 /// nothing if the hold has ended before.
@@ -52,9 +54,14 @@ pub fn has_noted_exit(grant: &Grant) -> bool {
     grant.view.session.has_noted_exit()
 }
 
-/// Makes a request whose long wait is not logged, because the command reports that itself.
-pub fn patient(request: Request) -> Request {
-    Request { role: Role::PatientJob, ..request }
+/// Makes a request of this `kind` whose long wait or hold is not logged, because the command reports those itself.
+pub fn patient(request: Request, kind: Kind) -> Request {
+    Request { role: Role::PatientJob, ..request.of_kind(kind) }
+}
+
+/// Waits until the hold has kept others waiting for long, and returns the text of that warning.
+pub async fn blocking(grant: &Grant) -> String {
+    grant.view.wait_for(|it| Some(blocking_text(it.blocking.as_ref()?, &it.label))).await
 }
 
 /// Gives the library the grace of a command for each TTL. The command stops its job itself.

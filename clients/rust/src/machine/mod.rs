@@ -40,11 +40,12 @@ use self::connection::Connection;
 pub(crate) use self::losses::Unreported;
 use self::preference::Preference;
 use self::requests::Requests;
+pub use self::requests::check_label;
 use self::search::Search;
 pub(crate) use self::search::{FEWEST_MEMBERS, MAX_PROXIED_ATTEMPTS, Need};
 pub(crate) use self::timing::{Grace, PROXIED_ANSWER_TIME, with_jitter};
-use crate::error::{Error, Loss};
-use crate::pb::holdfast::{session_request, session_response};
+use crate::error::{Busy, Error, Loss};
+use crate::pb::holdfast::{Kind, session_request, session_response};
 
 /// The caller's number for a request. Unlike its id on the stream, it stays when the request enters again.
 pub type Ticket = u64;
@@ -86,6 +87,11 @@ pub struct Wish {
     pub is_endless: bool,
     /// Whether it has no work whose progress the watchdog could expect.
     pub unwatched: bool,
+    /// Empty if there is none.
+    pub label: String,
+    pub kind: Kind,
+    /// Whether each Enter asks for the obstacle.
+    pub explain: bool,
 }
 
 /// An input of the machine.
@@ -105,6 +111,8 @@ pub enum Event {
     Leave(Ticket),
     /// The work of a holder has made progress.
     Progress(Ticket),
+    /// Asks the cluster what a waiter waits for, as soon as it is queued.
+    Explain(Ticket),
     /// Changes one place of a holder. The machine sets the id.
     Relax(Ticket, session_request::Relax),
     /// Ends all waits and cancels all work. The session ends after the last Leave.
@@ -168,6 +176,10 @@ pub enum Update {
     },
     /// The request was not granted, and has ended.
     Failed(Error),
+    /// What keeps a waiter from its grant, or has done so.
+    Obstacle(Box<Busy>),
+    /// A holder has kept others waiting for long.
+    Blocking(Box<session_response::Blocking>),
     /// Another client asks the request to leave.
     Asked(Asked),
     /// The work must stop.
@@ -306,6 +318,7 @@ impl Machine {
             Event::Stop(ticket, loss) => self.lose(ticket, loss),
             Event::Leave(ticket) => self.leave(ticket),
             Event::Progress(ticket) => self.progress(ticket),
+            Event::Explain(ticket) => self.explain(ticket),
             Event::Relax(ticket, relax) => self.relax(ticket, relax),
             Event::Close => self.close(),
             Event::Dismiss(ticket) => self.dismiss(ticket),
@@ -364,6 +377,11 @@ impl Machine {
 
     pub(crate) fn ttl(&self) -> Duration {
         self.ttl
+    }
+
+    /// The time of the latest step.
+    pub(crate) fn now(&self) -> Duration {
+        self.now
     }
 
     /// The end of a grace that begins in the latest step.

@@ -13,12 +13,13 @@ use super::window::{Window, size_bytes};
 use super::{Asked, Machine, Ticket, Update, Wish, quoted};
 use crate::defect::defect;
 use crate::error::{Busy, Cause, Error, Loss};
-use crate::pb::holdfast::session_request::{Enter, Leave, Relax, Request};
+use crate::pb::holdfast::session_request::{Enter, Explain, Leave, Relax, Request};
 use crate::pb::holdfast::session_response::refused::Command;
-use crate::pb::holdfast::session_response::{Granted, Refused, Relaxed, Response};
+use crate::pb::holdfast::session_response::{self, Granted, Refused, Relaxed, Response};
 use crate::pb::holdfast::{LostHold, Reason};
 
 const MAX_NAMES: usize = 16;
+const MAX_LABEL_BYTES: usize = 256;
 /// For the names and values of one request. A member ends the whole stream at a message that is too large.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// The cluster's limit for the places of a session. It also bounds what gathers during an outage.
@@ -74,8 +75,9 @@ struct Entry {
     timer: Option<Duration>,
     /// The end of a wait, once the cluster has queued it.
     busy_at: Option<Duration>,
-    /// The token with which the cluster has last queued it.
-    queued_as: Option<i64>,
+    was_queued: bool,
+    /// An Explain is due, and could not be sent yet.
+    needs_explain: bool,
     /// Its work has ended by itself, so a loss has cost nothing.
     has_finished: bool,
     exit_code: Option<u8>,
@@ -311,6 +313,33 @@ impl Machine {
         self.requests.set_timer(ticket, limit.and_then(|it| self.now.checked_add(it)));
     }
 
+    pub(super) fn explain(&mut self, ticket: Ticket) {
+        if self.requests.is_waiting(ticket) {
+            self.requests.entry(ticket).needs_explain = true;
+            self.send_explain(ticket);
+        }
+    }
+
+    /// Sends an Explain that is due, unless the member could not answer it.
+    fn send_explain(&mut self, ticket: Ticket) {
+        let is_attached = self.is_attached();
+        let entry = self.requests.entry(ticket);
+        let is_queued = entry.was_queued && entry.grant.is_none();
+        if let Some(id) = entry.id.filter(|_| entry.needs_explain && is_queued && is_attached) {
+            entry.needs_explain = false;
+            self.send(Request::Explain(Explain { id }));
+        }
+    }
+
+    fn note_obstacle(&mut self, ticket: Ticket, obstacle: Option<session_response::Busy>) {
+        let Some(obstacle) = obstacle else { return };
+        let entry = self.requests.entry(ticket);
+        if entry.grant.is_none() {
+            entry.needs_explain = false;
+            self.report(ticket, Update::Obstacle(Busy::reported(obstacle)));
+        }
+    }
+
     pub(super) fn relax(&mut self, ticket: Ticket, relax: Relax) {
         if self.requests.holding.contains(&ticket) {
             self.requests.relaxing.insert(ticket);
@@ -361,21 +390,24 @@ impl Machine {
         match response {
             Response::Queued(queued) => {
                 let Some(ticket) = self.named(queued.id) else { return };
+                self.note_obstacle(ticket, queued.obstacle);
                 let entry = self.requests.entry(ticket);
-                (entry.wish.persistent, entry.queued_as) = (true, Some(queued.token));
+                (entry.wish.persistent, entry.was_queued) = (true, true);
                 if let Some(at) = entry.busy_at.filter(|_| entry.grant.is_none()) {
                     self.requests.set_timer(ticket, Some(at));
                     if at <= self.now {
                         return self.expire_requests();
                     }
                 }
+                self.send_explain(ticket);
                 // A holder never becomes a waiter.
                 if self.requests.entry(ticket).grant.is_some() {
                     self.displace(ticket, Loss::new(Cause::Removed));
                 }
             }
-            Response::Granted(granted) => {
+            Response::Granted(mut granted) => {
                 let Some(ticket) = self.named(granted.id) else { return };
+                self.note_obstacle(ticket, granted.obstacle.take().map(|it| *it));
                 let token = granted.token;
                 match self.requests.entry(ticket).grant.replace(granted) {
                     None => _ = self.requests.granted.insert(ticket),
@@ -398,8 +430,17 @@ impl Machine {
             }
             Response::Busy(busy) => {
                 let Some(ticket) = self.unplace_waiter(busy.id) else { return };
-                let busy = Busy { name: busy.name, holder: busy.holder, position: busy.position };
-                self.reject(ticket, Error::Busy(Box::new(busy)));
+                self.reject(ticket, Error::Busy(Busy::reported(busy)));
+            }
+            Response::Explained(obstacle) => {
+                let Some(&ticket) = self.requests.tickets.get(&obstacle.id) else { return };
+                self.note_obstacle(ticket, Some(obstacle));
+            }
+            Response::Blocking(blocking) => {
+                let Some(&ticket) = self.requests.tickets.get(&blocking.id) else { return };
+                if !self.requests.is_waiting(ticket) {
+                    self.report(ticket, Update::Blocking(Box::new(blocking)));
+                }
             }
             Response::Asked(asked) => {
                 let Some(&ticket) = self.requests.tickets.get(&asked.id) else { return };
@@ -498,6 +539,8 @@ impl Machine {
                 self.displace(ticket, Loss::new(Cause::Removed));
             } else if self.requests.relaxing.contains(&ticket) {
                 self.send_relax(ticket);
+            } else {
+                self.send_explain(ticket);
             }
         }
     }
@@ -547,11 +590,11 @@ impl Machine {
         }
     }
 
-    /// The names of a request that waits, and its token if it was queued.
-    pub(crate) fn waiter(&self, ticket: Ticket) -> Option<(Vec<Bytes>, Option<i64>)> {
+    /// The names of a request that waits.
+    pub(crate) fn waiting_names(&self, ticket: Ticket) -> Option<Vec<Bytes>> {
         let entry =
             self.requests.entries.get(&ticket).filter(|_| self.requests.is_waiting(ticket))?;
-        Some((entry.wish.wants.iter().map(|want| want.name.clone()).collect(), entry.queued_as))
+        Some(entry.wish.wants.iter().map(|want| want.name.clone()).collect())
     }
 
     /// When the work of all holders is cancelled.
@@ -580,8 +623,8 @@ impl Machine {
     }
 
     fn timed_out(&self, ticket: Ticket) -> Error {
-        let Entry { wish, queued_as, .. } = &*self.requests.entries[&ticket];
-        if !self.is_attached() || self.status.endpoint.is_none() || queued_as.is_none() {
+        let Entry { wish, was_queued, .. } = &*self.requests.entries[&ticket];
+        if !self.is_attached() || self.status.endpoint.is_none() || !was_queued {
             return self.status.unavailable();
         }
         Error::Busy(Box::new(Busy { name: wish.wants[0].name.clone(), holder: None, position: 0 }))
@@ -616,7 +659,8 @@ impl Machine {
 
     fn send_enter(&mut self, ticket: Ticket) {
         let requests = &mut self.requests;
-        let Wish { wants, wait, plain_keys, .. } = requests.entry(ticket).wish.clone();
+        let Wish { wants, wait, plain_keys, label, kind, explain, .. } =
+            requests.entry(ticket).wish.clone();
         // Commands with different ids may overtake each other, and these two have the same key.
         let mut taken = requests.leaving.values().flat_map(|places| &places.plain_names);
         if plain_keys && taken.any(|name| wants.iter().any(|want| want.name == name)) {
@@ -624,11 +668,15 @@ impl Machine {
         }
         requests.last_id += 1;
         let (id, only_if_free) = (requests.last_id, wait == Some(Duration::ZERO));
-        requests.entry(ticket).id = Some(id);
+        let entry = requests.entry(ticket);
+        entry.id = Some(id);
+        let explain = std::mem::take(&mut entry.needs_explain) || explain;
         requests.tickets.insert(id, ticket);
         requests.unsent.remove(&ticket);
-        requests.window.note_sent(id, &wants);
-        self.send(Request::Enter(Enter { id, wants, only_if_free, plain_keys }));
+        let enter =
+            Enter { id, wants, only_if_free, plain_keys, label, kind: kind.into(), explain };
+        requests.window.note_sent(&enter);
+        self.send(Request::Enter(enter));
     }
 
     pub(super) fn requests_deadline(&self) -> Option<Duration> {
@@ -665,5 +713,13 @@ fn check(wish: &Wish) -> Result<(), String> {
         };
         return Err(format!("lock {}: {problem}", quoted(&want.name)));
     }
-    Ok(())
+    check_label(&wish.label)
+}
+
+/// Says what is wrong with a label.
+pub fn check_label(label: &str) -> Result<(), String> {
+    match label.len() {
+        ..=MAX_LABEL_BYTES => Ok(()),
+        size => Err(format!("a label may have at most {MAX_LABEL_BYTES} bytes, not {size}")),
+    }
 }

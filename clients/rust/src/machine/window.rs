@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::pb::holdfast::session_request::Want;
+use crate::pb::holdfast::session_request::{Enter, Want};
 use crate::pb::holdfast::session_response::Response;
 
 /// At either limit, further requests wait in the client. A member works on this many requests of a session at once.
@@ -25,9 +25,9 @@ impl Window {
         self.bytes_by_id.len() < MAX_UNANSWERED && self.bytes < MAX_UNANSWERED_BYTES
     }
 
-    pub fn note_sent(&mut self, id: u64, wants: &[Want]) {
-        let bytes = size_bytes(wants);
-        self.bytes_by_id.insert(id, bytes);
+    pub fn note_sent(&mut self, enter: &Enter) {
+        let bytes = size_bytes(&enter.wants) + enter.label.len();
+        self.bytes_by_id.insert(enter.id, bytes);
         self.bytes += bytes;
     }
 

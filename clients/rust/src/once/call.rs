@@ -14,6 +14,8 @@ use super::turn::{self, Keeping, Started};
 use super::{Attempt, Done, Once};
 use crate::client::Client;
 use crate::error::{Cause, Error};
+use crate::machine::check_label;
+use crate::pb::holdfast::Kind;
 use crate::request::Request;
 use crate::work::{Enclosing, Role, refuse_deadlock};
 
@@ -23,6 +25,7 @@ const LAST_MOMENT: Duration = Duration::from_millis(1);
 pub(super) struct Call {
     client: Client,
     plan: Plan,
+    label: String,
     wait: Duration,
     has_chosen_wait: bool,
     /// The end of the wait, on the client's clock.
@@ -41,8 +44,8 @@ pub(super) enum Admission {
 }
 
 impl Call {
-    pub fn new(Once { client, plan, wait }: Once) -> Result<Call, Error> {
-        plan.check().map_err(Error::Invalid)?;
+    pub fn new(Once { client, plan, wait, label }: Once) -> Result<Call, Error> {
+        plan.check().and(check_label(&label)).map_err(Error::Invalid)?;
         let ttl = client.session()?.ttl();
         let has_chosen_wait = wait.is_some();
         let wait = wait.unwrap_or_else(|| plan.default_wait(None, ttl));
@@ -51,6 +54,7 @@ impl Call {
         Ok(Call {
             client,
             plan,
+            label,
             wait,
             has_chosen_wait,
             deadline,
@@ -89,8 +93,8 @@ impl Call {
         let mut patience = Patience::new(client, plan, left, self.has_chosen_wait);
         // The guard must not keep the client open. A program that drops this call and its client during the work then
         // waits for the record and the release before it ends.
-        let request = client.unowned()?.lock(&plan.name).value(LOCK_VALUE);
-        let request = Request { role: Role::Once, ..request };
+        let request = client.unowned()?.lock(&plan.name).value(LOCK_VALUE).label(&self.label);
+        let request = Request { role: Role::Once, ..request.of_kind(Kind::Once) };
         if !self.has_chosen_wait {
             refuse_deadlock(&request)?;
         }
@@ -138,8 +142,8 @@ impl Call {
         let pauses = failure.is_some() && self.plan.pause_after(number).is_some();
         let releases = !pauses && attempt.held.cede_release();
         // If this future is dropped with the last client, closing the session would cut the offer short.
-        let keeping =
-            Keeping { releases, _guards: Some(Box::new((attempt.held(), self.client.clone()))) };
+        let guards = Box::new((attempt.held.for_background(), self.client.clone()));
+        let keeping = Keeping { releases, _guards: Some(guards) };
         let recorded = started.finish(failure, self.wait, keeping).await;
         // A failure that is not recorded counts as a crash. The log has that, and the caller gets the failure itself.
         self.has_unrecorded.store(recorded.is_err(), Ordering::Relaxed);
@@ -187,7 +191,8 @@ impl Drop for Running<'_> {
             Err(_) => return,
         };
         // No caller is left to wait for this, so its error is logged.
-        let keeping = Keeping { releases: false, _guards: Some(Box::new(self.attempt.held())) };
+        let guard = Box::new(self.attempt.held.for_background());
+        let keeping = Keeping { releases: false, _guards: Some(guard) };
         drop(started.finish(Some(self.attempt.detail_or(failure)), self.wait, keeping));
     }
 }

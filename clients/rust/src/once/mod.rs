@@ -36,7 +36,7 @@ impl Client {
         let (name, id) = (name.into(), id.into());
         let plan =
             Plan { name, id, attempts: Some(DEFAULT_ATTEMPTS), retention: None, retry_pause: None };
-        Once { client: self.clone(), plan, wait: None }
+        Once { client: self.clone(), plan, wait: None, label: String::new() }
     }
 }
 
@@ -60,6 +60,7 @@ pub struct Once {
     client: Client,
     plan: Plan,
     wait: Option<Duration>,
+    label: String,
 }
 
 impl Once {
@@ -87,6 +88,12 @@ impl Once {
     /// Removes the record this long after the attempt, so that the id can run again. By default it stays.
     pub fn retention(mut self, retention: Duration) -> Once {
         self.plan.retention = Some(retention);
+        self
+    }
+
+    /// As [`Request::label`](crate::Request::label), for the lock of each attempt.
+    pub fn label(mut self, label: impl Into<String>) -> Once {
+        self.label = label.into();
         self
     }
 

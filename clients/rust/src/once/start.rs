@@ -52,7 +52,7 @@ pub async fn begin(
     patience: &Patience,
 ) -> Result<Turn, Error> {
     let store = Arc::new(Store::new(held.grant(), plan.clone()));
-    let mut start = Start { attempt: 0, store: store.clone(), unused: Some(held.clone()) };
+    let mut start = Start { attempt: 0, store: store.clone(), unused: Some(held.for_background()) };
     let (unused, until) = (unused.to_vec(), patience.at_least_until());
     let mut deciding = held.view.session.spawn_on_worker(async move {
         tokio::select! {

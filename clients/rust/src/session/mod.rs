@@ -27,12 +27,13 @@ use tokio::sync::{Notify, mpsc, watch};
 use self::checks::Checked;
 use self::drain::outlasts_drain;
 use self::line::{Attempt, Lines, Requests};
-use self::waits::{Reads, Waits};
+use self::waits::Waits;
 use crate::calls::{Calls, revoke};
 use crate::dial::Connector;
 use crate::error::Error;
 use crate::events::{Events, Reporter};
 use crate::flight::locked;
+use crate::hook::Hook;
 use crate::keys::Published;
 use crate::link::Link;
 use crate::login::Login;
@@ -73,6 +74,7 @@ pub(crate) struct Setup {
     pub runtime: Option<Handle>,
     /// If not, calls run on the runtime of the session.
     pub has_worker: bool,
+    pub hook: Option<Hook>,
 }
 
 pub(crate) struct Session {
@@ -91,7 +93,8 @@ pub(crate) struct Session {
     pub worker: Mutex<Option<Arc<Worker>>>,
     pub published: Published,
     pub events: Events,
-    reads: Mutex<Reads>,
+    /// When a failure of the hook was last logged.
+    pub hook_warned_at: Mutex<Option<Duration>>,
     /// It is set under the mutex of `core`, so no request slips in.
     is_draining: watch::Sender<bool>,
     is_closing: watch::Sender<bool>,
@@ -177,7 +180,7 @@ impl Session {
             writer: Writer::default(),
             published: Published::default(),
             events: Events::default(),
-            reads: Mutex::default(),
+            hook_warned_at: Mutex::default(),
             is_draining: watch::Sender::default(),
             is_closing: watch::Sender::default(),
             is_reporting: watch::Sender::default(),
@@ -300,9 +303,12 @@ impl Session {
         }
     }
 
-    pub fn enter(&self, wish: Wish, origin: Origin) -> (Ticket, SharedState) {
+    pub fn enter(&self, mut wish: Wish, origin: Origin) -> (Ticket, SharedState) {
         let state = SharedState::default();
-        state.modify(|it| (it.role, it.is_nested) = (origin.role, origin.enclosing.has_job));
+        state.modify(|state| {
+            (state.role, state.is_nested) = (origin.role, origin.enclosing.has_job);
+            (state.label, state.site) = (wish.label.clone(), Some(origin.site));
+        });
         let mut core = self.core();
         core.last_ticket += 1;
         let ticket = core.last_ticket;
@@ -311,7 +317,7 @@ impl Session {
             return (ticket, state);
         }
         core.requests.insert(ticket, state.clone());
-        core.waits.add(ticket, origin, (self.setup.clock)(), wish.wait);
+        core.waits.add(ticket, origin, (self.setup.clock)(), &mut wish);
         self.step(&mut core, Event::Enter(ticket, wish));
         (ticket, state)
     }
@@ -411,9 +417,12 @@ impl Session {
                 }
                 if let Some(state) = core.requests.get(&ticket) {
                     state.modify(|state| {
-                        core.reporter.update(&self.events, state, &update);
-                        if let Update::Lost(_) = update {
-                            state.grace_until = core.machine.grace_until();
+                        let now = core.machine.now();
+                        core.reporter.update(&self.events, state, &update, now);
+                        match update {
+                            Update::Granted { .. } => state.granted_at = now,
+                            Update::Lost(_) => state.grace_until = core.machine.grace_until(),
+                            _ => {}
                         }
                         state.apply(update);
                     });
@@ -433,7 +442,7 @@ impl Session {
         let mut lookups = FuturesUnordered::from_iter([self.follow_first_name()]);
         let mut reporting = FuturesUnordered::from_iter([self.report_losses()]);
         loop {
-            let (unstarted, obstacles, sleep) = {
+            let (unstarted, sleep) = {
                 let mut core = self.core();
                 if core.machine.is_searching() {
                     self.describe_addresses(&mut core);
@@ -446,13 +455,10 @@ impl Session {
                     break;
                 }
                 let now = (self.setup.clock)();
-                let obstacles = core.due_lookups(now);
+                self.advance_waits(&mut core, now);
                 core.wake_at = core.deadline().unwrap_or(Duration::MAX).min(now + MAX_SLEEP);
-                (std::mem::take(&mut core.unstarted), obstacles, core.wake_at.saturating_sub(now))
+                (std::mem::take(&mut core.unstarted), core.wake_at.saturating_sub(now))
             };
-            for lookup in obstacles {
-                self.worker().spawn(lookup.run(self.clone()));
-            }
             for (attempt, requests, registration) in unstarted {
                 attempts.push(Abortable::new(self.run_attempt(attempt, requests), registration));
             }

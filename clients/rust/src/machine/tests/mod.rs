@@ -1,6 +1,7 @@
 //! The machine in exact orders of events, and under random faults.
 
 mod checks;
+mod obstacles;
 mod orders;
 mod preference;
 mod random;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use super::{Grace, Machine, Settings, Wish};
 use crate::pb::holdfast::session_request::Want;
-use crate::pb::holdfast::session_response::{Attached, Granted, Held, Response};
+use crate::pb::holdfast::session_response::{Attached, Granted, Held, Queued, Response};
 
 const TTL: Duration = Duration::from_secs(60);
 
@@ -51,5 +52,9 @@ fn attached(lease: i64, epoch: u64) -> Response {
 
 fn granted(id: u64, token: i64) -> Response {
     let place = Held { name: "x".into(), weight: 1, limit: 1, floor: token, ..Held::default() };
-    Response::Granted(Granted { id, token, revision: token, places: vec![place] })
+    Response::Granted(Granted { id, token, revision: token, places: vec![place], obstacle: None })
+}
+
+fn queued(id: u64, token: i64) -> Response {
+    Response::Queued(Queued { id, token, obstacle: None })
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::scene::{Scene, renewed};
-use super::{attached, granted, lock, machine, settings};
+use super::{attached, granted, lock, machine, queued, settings};
 use crate::error::{Cause, Error, Loss};
 use crate::machine::{Closed, Event, Order, Settings, Update, Wish};
 use crate::pb::holdfast::Reason;
@@ -87,7 +87,7 @@ fn messages_of_an_abandoned_stream_are_ignored() {
 
 #[test]
 fn a_hold_that_comes_back_with_another_token_or_as_a_waiter_is_lost() {
-    for report in [granted(1, 6), Response::Queued(answer::Queued { id: 1, token: 5 })] {
+    for report in [granted(1, 6), queued(1, 5)] {
         let mut scene = Scene::holding(settings());
         scene.fail(Reason::NoLeader);
         assert_eq!(scene.receive(report), "1 lost Removed");
@@ -307,6 +307,7 @@ fn wrong_requests_fail_without_a_connection() {
     assert!(changed(|it| it.wants[0].limit = 0).contains("limit must"));
     assert!(changed(|it| it.wants[0].weight = 2).contains("weight must"));
     assert!(changed(|it| (it.plain_keys, it.wants[0].limit) = (true, 2)).contains("plain"));
+    assert!(changed(|it| it.label = "é".repeat(129)).contains("at most 256 bytes, not 258"));
     assert!(changed(|it| it.wants[0].value = vec![0; 1 << 20].into()).contains("bytes"));
 }
 

@@ -11,12 +11,12 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::{TTL, attached, granted, lock, machine, settings};
+use super::{TTL, attached, granted, lock, machine, queued, settings};
 use crate::error::Error;
 use crate::machine::{Event, Machine, Order, Ticket, Update, Wish};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_request::{Enter, Request};
-use crate::pb::holdfast::session_response::{Busy, Left, Lost, Queued, Renewed, Response};
+use crate::pb::holdfast::session_response::{Busy, Left, Lost, Renewed, Response};
 
 const SEEDS: u64 = 150;
 const STEPS: usize = 600;
@@ -115,7 +115,9 @@ impl Cluster {
                 self.places.retain(|place| (place.lease, place.id) != (lease, leave.id));
                 stream.responses.push_back(Ok(Response::Left(Left { id: leave.id })));
             }
-            Request::Relax(_) | Request::Close(_) => unreachable!("the model's callers do neither"),
+            Request::Relax(_) | Request::Explain(_) | Request::Close(_) => {
+                unreachable!("the model's callers do none of these")
+            }
         }
         self.settle(now);
     }
@@ -135,7 +137,7 @@ impl Cluster {
 impl Place {
     fn report(&self) -> Response {
         let Place { id, token, .. } = *self;
-        if self.holds { granted(id, token) } else { Response::Queued(Queued { id, token }) }
+        if self.holds { granted(id, token) } else { queued(id, token) }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{attached, granted, lock, machine};
+use super::{attached, granted, lock, machine, queued};
 use crate::error::Error;
 use crate::machine::{Event, Machine, Order, Settings, Update, Wish};
 use crate::pb::holdfast::Reason;
@@ -54,7 +54,7 @@ impl Scene {
     pub fn waiting(settings: Settings, wish: Wish) -> Scene {
         let mut scene = Scene::open(settings);
         assert_eq!(scene.step(Event::Enter(1, wish)), "enter 1");
-        assert_eq!(scene.receive(Response::Queued(answer::Queued { id: 1, token: 5 })), "");
+        assert_eq!(scene.receive(queued(1, 5)), "");
         scene
     }
 
@@ -150,6 +150,7 @@ fn describe_request(request: Request) -> String {
         Request::Enter(it) => format!("enter {}", it.id),
         Request::Leave(it) => format!("leave {}", it.id),
         Request::Relax(it) => format!("relax {}", it.limit),
+        Request::Explain(it) => format!("explain {}", it.id),
         Request::Close(_) => "close".to_owned(),
     }
 }
@@ -161,6 +162,8 @@ fn describe(update: Update) -> String {
         Update::Failed(Error::Unavailable(text)) => format!("unavailable ({text})"),
         Update::Failed(Error::Closed) => "closed".to_owned(),
         Update::Failed(error) => format!("failed {:?}", error.reason()),
+        Update::Obstacle(it) => format!("behind {}", it.position),
+        Update::Blocking(_) => "blocking".to_owned(),
         Update::Asked(_) => "asked".to_owned(),
         Update::Lost(loss) => format!("lost {:?}", loss.cause),
         Update::Relaxed(Ok(places)) => format!("relaxed {}", places[0].limit),

@@ -8,7 +8,7 @@ use crate::error::Error;
 use crate::machine::{Event, Grace, Machine, Settings};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_request::Request;
-use crate::pb::holdfast::session_response::{Attached, Queued, Response};
+use crate::pb::holdfast::session_response::{Attached, Response};
 
 fn manual(mut scene: Scene) -> Scene {
     scene.is_manual = true;
@@ -77,7 +77,7 @@ fn at_a_proxy_a_request_without_any_answer_tests_the_stream() {
 
     let mut scene = proxied();
     scene.step(Event::Enter(1, lock("x")));
-    scene.receive(Response::Queued(Queued { id: 1, token: 5 }));
+    scene.receive(queued(1, 5));
     assert_eq!(scene.deadline(), Some(Duration::from_secs(15)));
 }
 
