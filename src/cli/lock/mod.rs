@@ -2,6 +2,7 @@
 
 mod fence;
 pub mod handle;
+mod label;
 mod once;
 mod options;
 mod place;
@@ -191,7 +192,7 @@ async fn wait_and_hold(
         Ok(Admission::Run(held, start)) => {
             endpoints.share_home(&client);
             endpoints.follow(&client.status().borrow());
-            let place = HeldPlace::new(client, held, wanted.clone());
+            let place = HeldPlace::new(client, held, wanted.clone(), options.quiet);
             Ok(hold(call, place, endpoints, job, start, signals).await)
         }
         Ok(Admission::Skip) => {

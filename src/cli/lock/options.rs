@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use holdfast_common::once::Plan;
 
+use super::label::LabelOption;
 use super::once::{self, OnceOptions};
 use super::template;
 use crate::cli::cluster::ClusterOptions;
@@ -98,6 +99,8 @@ pub struct Wanted {
     pub mode: Mode,
     /// With `--once`: how often the job must succeed.
     pub max_age: Option<Duration>,
+    /// Empty if there is none.
+    pub label: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,12 +136,13 @@ impl LockOptions {
     /// What is wrong with a combination of flags that can never be granted.
     pub fn wanted(&self) -> Result<Wanted, String> {
         let names: Vec<String> = std::iter::once(&self.name).chain(&self.and).cloned().collect();
+        let label = self.hold_options.label.text();
         if let Some(plan) = self.once.plan(&self.name) {
             self.check_flags_for_once()?;
             plan.check().map_err(|error| format!("--once: {error}"))?;
             template::check_expanded(&plan.id)?;
             let max_age = self.once.max_age(&plan)?;
-            return Ok(Wanted { names, mode: Mode::Once(plan), max_age });
+            return Ok(Wanted { names, mode: Mode::Once(plan), max_age, label });
         }
         if names.len() > MAX_NAMES {
             return Err(format!(
@@ -151,7 +155,7 @@ impl LockOptions {
         {
             return Err(format!("the name {} is given twice", escaped(name.as_bytes())));
         }
-        Ok(Wanted { names, mode: self.share.mode()?, max_age: None })
+        Ok(Wanted { names, mode: self.share.mode()?, max_age: None, label })
     }
 
     fn check_flags_for_once(&self) -> Result<(), String> {
@@ -184,6 +188,7 @@ impl ElectOptions {
             names: vec![self.name.clone()],
             mode: Mode::Leader { value: self.value.clone() },
             max_age: None,
+            label: self.hold_options.label.text(),
         }
     }
 }
@@ -264,7 +269,7 @@ pub struct HoldOptions {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "command")]
     pub max_time: Option<Duration>,
 
-    /// Print nothing if others have the lock. Errors are still printed
+    /// Print nothing if others have the lock, or wait long for it. Errors are still printed
     #[arg(short, long)]
     pub quiet: bool,
 
@@ -285,6 +290,9 @@ pub struct HoldOptions {
     /// Name of this client, shown to others [default: HOST:PID]
     #[arg(long)]
     pub owner: Option<String>,
+
+    #[command(flatten)]
+    label: LabelOption,
 
     /// Command to run. Without one, print the key and NAME=TOKEN, and hold until a signal
     #[arg(last = true)]

@@ -3,9 +3,11 @@
 use std::mem::ManuallyDrop;
 use std::time::Duration;
 
-use holdfast_client::internal::{give_up, has_noted_exit, patient, release_and_close, with_grace};
+use holdfast_client::internal::{
+    blocking, give_up, has_noted_exit, patient, release_and_close, with_grace,
+};
 use holdfast_client::{
-    Asked, Cause, Client, Closed, Error, Grant, Held, Loss, QueueEntry, Request,
+    Asked, Cause, Client, Closed, Error, Grant, Held, Kind, Loss, QueueEntry, Request,
 };
 use holdfast_common::once::LOCK_VALUE;
 use tokio::sync::watch;
@@ -15,6 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::options::{Mode, Wanted};
 use crate::cli::client::endpoints::Endpoints;
 use crate::cli::job::{HoldState, StopPolicy};
+use crate::cli::locks::waiting::label_text;
 use crate::cli::locks::{owner_text, transfer};
 use crate::cli::notice;
 use holdfast_messages::pb::holdfastpb::Place;
@@ -69,15 +72,15 @@ pub async fn acquire(
     request(client, wanted).wait(Duration::ZERO).acquire().await
 }
 
-fn request(client: &Client, Wanted { names, mode, .. }: &Wanted) -> Request {
+fn request(client: &Client, Wanted { names, mode, label, .. }: &Wanted) -> Request {
     let (weight, limit) = mode.share();
     let each = names.iter().map(|name| client.semaphore(name, limit).weight(weight));
-    let request = patient(each.reduce(Request::and).expect("the command line has a name"));
+    let request = each.reduce(Request::and).expect("the command line has a name").label(label);
     match mode {
-        Mode::Leader { value } => request.value(value).plain_keys(),
-        Mode::Once(_) => request.value(LOCK_VALUE).plain_keys(),
-        Mode::Exclusive if names.len() == 1 => request.plain_keys(),
-        _ => request,
+        Mode::Leader { value } => patient(request, Kind::Election).value(value).plain_keys(),
+        Mode::Once(_) => patient(request, Kind::Once).value(LOCK_VALUE).plain_keys(),
+        Mode::Exclusive if names.len() == 1 => patient(request, Kind::Lock).plain_keys(),
+        _ => patient(request, Kind::Lock),
     }
 }
 
@@ -95,7 +98,7 @@ pub fn holder_text(holder: Option<QueueEntry>, position: i64) -> String {
     let Some(holder) = holder else {
         return format!("it has no holder, {position} ahead in the queue");
     };
-    let (token, lease) = (holder.token, holder.lease);
+    let (token, lease, label) = (holder.token, holder.lease, label_text(&holder.label));
     let client = if holder.client.is_empty() { "" } else { &format!(" at {}", holder.client) };
     let queue = if holder.limit > 1 { &format!("; {position} in the queue") } else { "" };
     let owner = owner_text(&Place {
@@ -104,7 +107,7 @@ pub fn holder_text(holder: Option<QueueEntry>, position: i64) -> String {
         user: holder.user,
         ..Place::default()
     });
-    format!("held by {owner}{client}, token {token}, lease {lease:x}{queue}")
+    format!("held by {owner}{client}{label}, token {token}, lease {lease:x}{queue}")
 }
 
 /// Ends the session of a wait that is given up, which removes its place from the queue.
@@ -152,7 +155,8 @@ impl ReleaseResult {
 }
 
 impl HeldPlace {
-    pub fn new(client: Client, held: Held, wanted: Wanted) -> HeldPlace {
+    /// Unless it `is_quiet`, the place warns once if it keeps others waiting for long.
+    pub fn new(client: Client, held: Held, wanted: Wanted, is_quiet: bool) -> HeldPlace {
         // Without a confirmed renewal, every deadline has passed.
         let mut first = HoldState {
             since: Duration::ZERO.into(),
@@ -162,7 +166,8 @@ impl HeldPlace {
         };
         update(&mut first, &client, &held);
         let (sender, state) = watch::channel(first);
-        let keeper = tokio::spawn(keep(client.clone(), held.grant(), wanted, sender.clone()));
+        let keeper =
+            tokio::spawn(keep(client.clone(), held.grant(), wanted, sender.clone(), !is_quiet));
         let (grant, keeper) = (held.grant(), AbortOnDropHandle::new(keeper));
         HeldPlace { grant, state, sender, client, held: ManuallyDrop::new(held), keeper }
     }
@@ -198,8 +203,14 @@ fn reason(loss: Loss) -> String {
     }
 }
 
-/// Publishes renewals, a transfer and the loss.
-async fn keep(client: Client, grant: Grant, wanted: Wanted, state: watch::Sender<HoldState>) {
+/// Publishes renewals, a transfer and the loss. If it `may_warn`, it also reports that others have waited long.
+async fn keep(
+    client: Client,
+    grant: Grant,
+    wanted: Wanted,
+    state: watch::Sender<HoldState>,
+    mut may_warn: bool,
+) {
     let mut status = client.status();
     loop {
         state.send_modify(|state| update(state, &client, &grant));
@@ -212,6 +223,10 @@ async fn keep(client: Client, grant: Grant, wanted: Wanted, state: watch::Sender
             asked = grant.asked() => if yields(&wanted, &asked) {
                 state.send_modify(|state| state.yields = true);
             },
+            warning = blocking(&grant), if may_warn => {
+                may_warn = false;
+                notice::print(format_args!("warning: {warning}"));
+            }
         }
     }
 }
@@ -250,7 +265,10 @@ mod tests {
         let named = place("host:1", "", "10.0.0.1:5", 1);
         let both = place("host:1", "alice", "10.0.0.1:5", 1);
         let user = place("", "alice", "10.0.0.1:5", 2);
+        let mut labelled = named.clone();
+        labelled.label = "a\nb".into();
         for (holder, expected) in [
+            (labelled, r#"host:1 at 10.0.0.1:5 (label "a\nb"), token 7, lease 1f"#),
             (key, "key jobs/1f, token 7, lease 1f"),
             (named, "host:1 at 10.0.0.1:5, token 7, lease 1f"),
             (both, "host:1 (user alice) at 10.0.0.1:5, token 7, lease 1f"),

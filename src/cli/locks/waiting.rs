@@ -40,6 +40,14 @@ pub async fn show(mut endpoints: Endpoints, names: &[String], owner: &str) -> In
     }
 }
 
+/// What follows the name of a holder: ` (label "TEXT")`, or nothing.
+pub fn label_text(label: &str) -> String {
+    match label {
+        "" => String::new(),
+        _ => format!(" (label \"{}\")", escaped(label.as_bytes())),
+    }
+}
+
 /// `held by HOST:PID for 12.0s, 2 others before you`
 fn text(lock: &Lock, waiters_ahead: usize) -> String {
     let Some(holder) = &lock.holder else { return String::new() };
@@ -47,6 +55,7 @@ fn text(lock: &Lock, waiters_ahead: usize) -> String {
     if holder.owner.is_empty() && !holder.client.is_empty() {
         text += &format!(" at {}", holder.client);
     }
+    text += &label_text(&holder.label);
     if let Some(wait) = table::wait_text(holder) {
         text += &format!(" (which still {wait})");
     } else if !holder.inferred {
@@ -72,7 +81,9 @@ mod tests {
         let key = Place { inferred: true, key: "a/1f".into(), ..Place::default() };
         let client = "10.0.0.1:5".to_owned();
         let recipe = Place { inferred: false, client, held_ms: 2_000, ..key.clone() };
+        let labelled = Place { label: "order\n7".into(), ..place.clone() };
         for (holder, waiters_ahead, expected) in [
+            (&labelled, 0, r#"held by vm:7 (label "order\n7") for 12.0s"#),
             (&place, 0, "held by vm:7 for 12.0s"),
             (&place, 1, "held by vm:7 for 12.0s, 1 other before you"),
             (&key, 2, "held by key a/1f, 2 others before you"),

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use self::calls::{Reply, post, reach};
 use self::id::Continuity;
 pub use self::id::PipelineId;
+use super::label::LabelOption;
 use super::options::{ShareOptions, whole_ttl};
 use super::{EXIT_LOST, EXIT_NOT_ACQUIRED, EXIT_USAGE, default_owner, failed, signal_code};
 use crate::cli::client::ClientError;
@@ -76,6 +77,9 @@ pub struct AcquireOptions {
     /// Name of this holder, shown to others, such as the pipeline's URL [default: HOST:PID]
     #[arg(long)]
     owner: Option<String>,
+
+    #[command(flatten)]
+    label: LabelOption,
 
     #[command(flatten)]
     output: ValueOutput,
@@ -208,8 +212,12 @@ async fn poll(
     let left = || deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
     // The lease must outlast a poll at a frozen member.
     let longest = MAX_POLL.min(*ttl / 3);
+    let label = options.label.text();
     let fields = |longest: Duration| {
         let (mut fields, left) = (request.clone(), left());
+        if !label.is_empty() {
+            fields["label"] = label.as_str().into();
+        }
         fields["wait_seconds"] = longest.min(left).as_secs_f64().into();
         if !left.is_zero() {
             fields["keep_place_seconds"] = KEEP.min(*ttl).as_secs_f64().into();
@@ -252,10 +260,11 @@ async fn poll(
 
 fn queue_text(queue: &Value) -> String {
     let holder = &queue["holder"];
+    let label = waiting::label_text(holder["label"].as_str().unwrap_or_default());
     match holder["owner"].as_str() {
         None => format!("it has no holder, {} ahead in the queue", queue["ahead"]),
-        Some("") => format!("held with token {}", holder["token"]),
-        Some(owner) => format!("held by {owner}, token {}", holder["token"]),
+        Some("") => format!("held with token {}{label}", holder["token"]),
+        Some(owner) => format!("held by {owner}{label}, token {}", holder["token"]),
     }
 }
 
