@@ -472,7 +472,10 @@ fn a_revoked_and_a_given_up_place_in_the_history() {
     let stored = |(name, end): (&str, Command)| {
         let (mut machine, mut engine) = (Machine::new(), Memory::new());
         let hold = session_commands().into_iter().take(2).map(|(_, command)| command);
-        let commands = [Command::RaiseVersion(ClusterVersion::SUPPORTED)].into_iter().chain(hold);
+        let commands =
+            [Command::RaiseVersion(ClusterVersion { number: 5, ..ClusterVersion::SUPPORTED })]
+                .into_iter()
+                .chain(hold);
         for (command, index) in commands.chain([end, report.clone()]).zip(1..) {
             let mut batch = Batch::default();
             let outcome =

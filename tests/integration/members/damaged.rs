@@ -83,6 +83,7 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
         to(
             "/holdfast.v1.Locks/Acquire",
             own::AcquireRequest {
+                label: "l".into(),
                 name: name(),
                 lease: LEASE,
                 ttl_seconds: 5,
@@ -116,6 +117,7 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
         to(
             "/holdfast.v1.Elections/Campaign",
             own::CampaignRequest {
+                label: "l".into(),
                 name: name(),
                 lease: LEASE,
                 ttl_seconds: 5,

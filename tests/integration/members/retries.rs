@@ -168,6 +168,7 @@ async fn a_grant_that_its_caller_does_not_receive_is_undone() {
     let node = scene.cluster[0].node();
     let queues = QueueServices::new(node.clone(), UnlockRule::Strict);
     let request = Request {
+        label: String::new(),
         caller: Caller::default(),
         name: "m".into(),
         lease: LeaseId(scene.lease),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use holdfast_client::internal::patient;
-use holdfast_client::{Client, Error, Held as Guard};
+use holdfast_client::{Client, Error, Held as Guard, Kind};
 use holdfast_harness::data;
 use holdfast_rules::{Call, Held, Request, Response, Share};
 use holdfast_workloads::Recorder;
@@ -118,7 +118,7 @@ impl Program {
         let (response, began, ended) = (Response::Unknown, now(), Duration::MAX);
         let index = self.recorder.push(Call { member: None, request, response, began, ended });
         // A long wait would read its queue only if logs are on, and so change a run that is replayed with them.
-        let guard = patient(self.client.lock(name)).value(value).acquire().await?;
+        let guard = patient(self.client.lock(name), Kind::Lock).value(value).acquire().await?;
         let places = vec![Held { key: key(&guard), slot: guard.slot(), floor: guard.floor() }];
         let (token, revision) = (guard.token(), guard.revision());
         self.recorder.finish(index, Response::Entered { token, revision, places });

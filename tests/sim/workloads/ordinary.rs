@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use holdfast_client::internal::patient;
-use holdfast_client::{Client, Config, Error, Txn};
+use holdfast_client::{Client, Config, Error, Kind, Txn};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
@@ -98,8 +98,10 @@ impl Ordinary {
     ) -> Result<(), String> {
         let (lock, asked_at) = (format!("{ORDINARY_PREFIX}{name}"), now());
         let key = format!("{lock}.count");
-        let held =
-            patient(client.lock(lock)).acquire().await.map_err(|it| failed("acquire", &it))?;
+        let held = patient(client.lock(lock), Kind::Lock)
+            .acquire()
+            .await
+            .map_err(|it| failed("acquire", &it))?;
         let began = self.freed_at.borrow().get(name).map_or(asked_at, |at| asked_at.max(*at));
         self.waits.borrow_mut().push(Wait { call: "acquire", began, ended: now() });
         let found = match is_fenced {

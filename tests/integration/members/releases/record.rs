@@ -226,6 +226,7 @@ async fn lock_and_elect(channel: &Channel) -> JoinSet<()> {
 
     let mut locks = LocksClient::new(channel.clone());
     let acquire = |name: &'static str, owner: &str, lease, hold: &str| AcquireRequest {
+        label: String::new(),
         name: name.into(),
         lease,
         ttl_seconds: TTL_SECONDS,
