@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::scene::{Scene, renewed};
-use super::{attached, granted, lock, machine, settings};
+use super::{attached, granted, lock, machine, queued, settings};
 use crate::error::Error;
 use crate::machine::{Event, Grace, Machine, Settings};
 use crate::pb::holdfast::Reason;
