@@ -89,11 +89,14 @@ def test_a_cancelled_write_is_abandoned(member: Member) -> None:
             await asyncio.to_thread(member.expect, Put)
             first.cancel()
             await asyncio.wait([first])
+            second = asyncio.create_task(hf.put("k", "w"))
+            # An earlier response could overtake the cancellation, and remove the doubt.
+            put = await asyncio.to_thread(member.expect, Put)
             member.answers_puts.set()
-            await hf.put("k", "w")
+            await second
+            assert put.number == f"{WRITER}.2.0.1"
 
     asyncio.run(write_twice())
-    assert numbers(member)[-1] == "2.0.1"
     assert member.revoked == [WRITER]
 
 
