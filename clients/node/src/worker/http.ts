@@ -8,6 +8,7 @@ import { connect as connectTls, type SecureContext } from "node:tls";
 import { deferred } from "../clock.js";
 import { messageOf } from "../errors.js";
 import { onAbort, Stop, unlessAborted } from "../stop.js";
+import { checkMember } from "./identity.js";
 import { Name } from "./name.js";
 import {
   type Body,
@@ -84,7 +85,13 @@ function hostOf(endpoint: string, trust: () => Promise<SecureContext>): Host {
     const target = { host, port, lookup: known, ...families };
     const servername = isIP(host) ? undefined : host;
     const socket = secureContext
-      ? connectTls({ ...target, servername, secureContext, ALPNProtocols: ["h2"] })
+      ? connectTls({
+          ...target,
+          servername,
+          secureContext,
+          ALPNProtocols: ["h2"],
+          checkServerIdentity: checkMember,
+        })
       : connectPlain(target);
     const timer = setTimeout(() => {
       if (socket.connecting) socket.destroy(new Error("the connection is not accepted in time"));
