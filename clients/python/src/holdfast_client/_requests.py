@@ -94,6 +94,28 @@ class StreamState:
 class Requests:
     """The part of the machine that needs neither the lease nor the search."""
 
+    # Without these, a `Machine` has too many attributes for CPython's fast access to them.
+    __slots__ = (
+        "_actions",
+        "_asking",
+        "_by_id",
+        "_closing",
+        "_holding",
+        "_last_id",
+        "_leaving",
+        "_now",
+        "_queued",
+        "_receipts",
+        "_reenter_at",
+        "_requests",
+        "_silence",
+        "_stream",
+        "_unexplained",
+        "_users",
+        "_watchdog",
+        "phase",
+    )
+
     def __init__(self, watchdog: float) -> None:
         self.phase = Phase.IDLE
         self._now = -inf
