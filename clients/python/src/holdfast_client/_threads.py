@@ -381,7 +381,7 @@ class Shards(_Cancellable):
     """This process's share of some work; see `Client.shards`."""
 
     def __init__(
-        self, client: "Client", group: str, count: int, member: str | None, label: str
+        self, client: "Client", group: str, count: int, member: str | None, label: str = ""
     ) -> None:
         super().__init__()
         self._client, self._group, self._count, self._member = client, group, count, member
