@@ -21,7 +21,7 @@ import java.util.concurrent.LinkedBlockingQueue;
  * timeout, and ignores interrupts.
  */
 final class Body implements HttpResponse.BodySubscriber<Body>, AutoCloseable {
-  /** Members send at most 64 MiB, which base64 makes a third longer. */
+  /** It admits 72 MiB in base64. A listing repeats a larger page with fewer keys. */
   private static final int MAX_BYTES = 96 << 20;
 
   /** Some bytes, or else the end, with its failure if there is one. */

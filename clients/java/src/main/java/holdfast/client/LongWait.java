@@ -56,10 +56,16 @@ final class LongWait {
 
   private static String waiters(Json blocking) {
     String counts =
-        blocking.integer("waiting") + " still waiting and " + blocking.integer("gave_up") + " given up";
+        blocking.integer("waiting")
+            + " still waiting and "
+            + blocking.integer("gave_up")
+            + " given up";
     Json waiter = blocking.get("waiter");
     return blocking.has("waiter")
-        ? counts + ", such as " + Text.quoted(waiter.text("owner")) + Labels.suffix(waiter.text("label"))
+        ? counts
+            + ", such as "
+            + Text.quoted(waiter.text("owner"))
+            + Labels.suffix(waiter.text("label"))
         : counts;
   }
 }

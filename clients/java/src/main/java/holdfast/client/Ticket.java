@@ -136,7 +136,9 @@ final class Ticket {
 
   /** Where it was made, for people. */
   String origin() {
-    return (site == null ? "" : "at " + site + " ") + "in the thread " + Text.quoted(caller.getName());
+    return (site == null ? "" : "at " + site + " ")
+        + "in the thread "
+        + Text.quoted(caller.getName());
   }
 
   boolean isTry() {

@@ -94,7 +94,11 @@ final class Waits {
     }
     Busy.Holder holder = obstacle.holder();
     return "%s is held by %s%s with token %s"
-        .formatted(Text.quoted(obstacle.name()), Text.quoted(holder.owner()), Labels.suffix(holder.label()), holder.token());
+        .formatted(
+            Text.quoted(obstacle.name()),
+            Text.quoted(holder.owner()),
+            Labels.suffix(holder.label()),
+            holder.token());
   }
 
   void begin(Ticket ticket) {
