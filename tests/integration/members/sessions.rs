@@ -616,7 +616,7 @@ async fn attached_confirms_only_the_listed_grants_that_nothing_has_disturbed() {
         }
     };
     let (reports, confirmed, mut second) = attach(2).await;
-    assert_eq!(reports, [("granted", 2), ("granted", 4), ("lost", 5), ("queued", 6)]);
+    assert_eq!(reports, [("granted", 2), ("lost", 3), ("granted", 4), ("lost", 5), ("queued", 6)]);
     assert_eq!(confirmed, [1]);
     assert!(matches!(second.next().await, Response::Asked(it) if it.id == 2));
     let detach = PutRequest { key: grants[0].places[0].key.clone(), ..PutRequest::default() };

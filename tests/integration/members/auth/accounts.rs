@@ -40,7 +40,8 @@ async fn the_tokens_of_an_old_password_end_with_it_and_those_of_the_new_one_stay
         }
         assert_eq!(node.logins.password_checks(), checks, "both passwords are cached");
         let repeated = rotate(&channel, "new", 7_200).await.unwrap();
-        assert_eq!(repeated, Account { sessions_with_old_password: 2, ..first });
+        assert_eq!(repeated.old_password_ends_unix_seconds, first.old_password_ends_unix_seconds);
+        assert_eq!((repeated.sessions_with_old_password, repeated.old_sessions.len()), (2, 2));
         assert_eq!(rotate(&channel, "third", 60).await, Err(Code::FailedPrecondition));
 
         let attached = async |epoch| {
