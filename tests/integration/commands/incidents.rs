@@ -47,7 +47,8 @@ async fn a_loss_is_listed_with_its_label_as_text_and_a_release_is_not() {
     let lost = red.json("locks losses").await;
     assert_eq!([&lost["name"], &lost["label"], &lost["loss"]], ["red/job", "a\x1b[31mb", "forced"]);
     for line in ["locks losses red/", "locks history red/job", "locks show red/job"] {
-        assert_has(&red.out(line).await, "a?[31mb");
+        let table = red.out(line).await;
+        assert!(table.contains("[31mb") && !table.contains('\x1b'), "{table}");
     }
     assert_eq!(root.of("blue:pw").out("locks losses --json").await, "");
 }
