@@ -112,7 +112,8 @@ impl<S: CostSource> Estimate<'_, S> {
             Command::LeaseRevoke { id, .. } => self.end_of(*id),
             Command::Session(command) => self.session(command),
             Command::RequestRelease(request) => self.request_release(request),
-            Command::ReportLosses(holds) => Cost::steps(holds.len() as u64 * STEPS_PER_WRITE),
+            // Each hold is searched in all classes of its lock's history.
+            Command::ReportLosses(holds) => Cost::steps(holds.len() as u64 * 5 * STEPS_PER_WRITE),
             Command::Auth(change) => {
                 let auth = self.state.auth();
                 Cost {

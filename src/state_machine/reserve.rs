@@ -99,6 +99,13 @@ impl Reserve {
         self.refund(user, record_bytes(record) + ROW_BYTES, batch);
     }
 
+    /// Notes that a place of `user` with this label has ended.
+    pub fn refund_label(&mut self, user: &str, label: &str, batch: &mut Batch) {
+        if !label.is_empty() {
+            self.refund(user, label.len() as u64, batch);
+        }
+    }
+
     fn refund(&mut self, user: &str, bytes: u64, batch: &mut Batch) {
         if self.by_user.get(user).is_some_and(|charge| charge.live_bytes > 0) {
             self.update(user, batch, |it| it.live_bytes = it.live_bytes.saturating_sub(bytes));
@@ -162,6 +169,14 @@ impl Edit<'_> {
     pub(super) fn charge_row(&mut self) {
         if self.uses_reserve {
             self.reserve.update(self.user, self.writer.batch(), |it| it.live_bytes += ROW_BYTES);
+        }
+    }
+
+    /// Charges for the label of a new place, if the entry uses the reserve.
+    pub(super) fn charge_label(&mut self, label: &str) {
+        if self.uses_reserve && !label.is_empty() {
+            self.reserve
+                .update(self.user, self.writer.batch(), |it| it.live_bytes += label.len() as u64);
         }
     }
 

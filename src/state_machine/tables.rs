@@ -35,6 +35,8 @@ pub(super) struct Tables {
     claims: Table<Bytes, BTreeSet<Claim>>,
     rest: Arc<[Pair]>,
     layout: Layout,
+    /// False in a backup, because the previous release cannot read them.
+    has_annotations: bool,
 }
 
 /// Under which keys the places of sessions and the history of locks are stored.
@@ -89,6 +91,7 @@ impl Machine {
                 .chain(auth)
                 .collect(),
             layout,
+            has_annotations: true,
         }
     }
 }
@@ -123,8 +126,10 @@ impl Tables {
             // An engine fills its pages best in the order of their keys.
             places.sort_by_key(|row| row.1.cell);
             pairs.add(places, own_place_pair);
-        } else {
+        } else if self.has_annotations {
             pairs.add(places, place_pair);
+        } else {
+            pairs.add(places, plain_place_pair);
         }
         pairs.add(self.claims.sorted_rows(), claims_pair);
         pairs.add(self.rest.clone(), Pair::clone);
@@ -150,6 +155,7 @@ impl Tables {
             about_members: saved(&self.about_members),
             rest: saved(&self.rest),
             layout: Layout::Portable,
+            has_annotations: false,
             ..self.clone()
         }
     }
@@ -176,7 +182,7 @@ impl Tables {
     }
 }
 
-/// A backup has no sessions, and the previous release cannot read a forced release that names one.
+/// A backup has no sessions, and the previous release cannot read a forced release that names one, or has a label.
 fn without_request((key, value): &Pair) -> Pair {
     if key.first() != Some(&schema::FORCED_PREFIX) {
         return (key.clone(), value.clone());
@@ -194,6 +200,11 @@ fn lease_pair(row: &Row<LeaseId, LeaseTerms>) -> Pair {
 
 fn place_pair(row: &Row<Bytes, PackedPlace>) -> Pair {
     (schema::place_key(&row.0), codec::encode_place(&row.1.info()))
+}
+
+fn plain_place_pair(row: &Row<Bytes, PackedPlace>) -> Pair {
+    let info = crate::PlaceInfo { annotation: crate::Annotation::NONE, ..row.1.info() };
+    (schema::place_key(&row.0), codec::encode_place(&info))
 }
 
 fn own_place_pair(row: &Row<Bytes, PackedPlace>) -> Pair {

@@ -151,11 +151,11 @@ impl AuthState {
             AuthChange::UserDelete { name } => {
                 self.end_logins(machine, Some((name, u64::MAX)));
                 locked(&self.users_added_at).remove(name);
-                locked(&self.password_uses).forget(name);
+                locked(&self.password_uses).retain(|user| user != name);
                 self.revocations.send_replace(());
             }
             AuthChange::UserChangePassword { name, .. } => {
-                locked(&self.password_uses).forget(name);
+                locked(&self.password_uses).retain(|user| user != name);
                 self.end_logins(machine, Some((name, u64::MAX)))
             }
             AuthChange::Disable => self.end_logins(machine, None),
@@ -189,9 +189,12 @@ impl AuthState {
 
     /// Ends all logins, because a snapshot has replaced the state, and it is unknown which are still valid.
     pub fn on_installed(&self, machine: &Machine) {
+        let (before, after) = (self.table(), machine.auth());
+        locked(&self.password_uses).retain(|name| {
+            let hash = |auth: &Auth| auth.user(name).map(|user| user.password_hash.clone());
+            hash(&before) == hash(after)
+        });
         self.end_logins(machine, None);
-        // A password may have been replaced meanwhile.
-        *locked(&self.password_uses) = PasswordUses::default();
         locked(&self.users_added_at).retain(|name, _| machine.auth().user(name).is_some());
         self.revocations.send_replace(());
     }

@@ -58,8 +58,9 @@ impl PasswordUses {
         });
     }
 
-    pub fn forget(&mut self, user: &str) {
-        self.0.retain(|(name, _), _| name != user);
+    /// Forgets the other users.
+    pub fn retain(&mut self, is_kept: impl Fn(&str) -> bool) {
+        self.0.retain(|(name, _), _| is_kept(name));
     }
 
     pub fn of(&self, is_wanted: impl Fn(&str) -> bool) -> HostUses {

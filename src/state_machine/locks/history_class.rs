@@ -1,13 +1,14 @@
 //! Which rows of the history matter most.
 //!
-//! Each class has its own limit in a lock, and its own share of a user's rows. So no number of ordinary holds displaces a loss.
-//! But the losses of years leave room for recent holds too, which a note or a waiter may still need.
+//! Each class has its own limit in a lock, and those that matter have their own share of a user's rows. So no number of
+//! ordinary holds displaces a loss. But the losses of years leave room for recent holds too, which a note or a waiter may need.
 
 use std::time::Duration;
 
 use super::PastPlace;
 
-const LONG_HOLD: Duration = Duration::from_secs(1);
+/// For holds and for waits.
+const LONG: Duration = Duration::from_secs(1);
 /// In some programs every hold takes seconds. Those must not displace the one that hung.
 const VERY_LONG_HOLD: Duration = Duration::from_secs(60);
 
@@ -21,12 +22,15 @@ pub(super) enum Class {
     VeryLong = 3,
     /// A loss, or a job with an exit code other than 0.
     Failure = 4,
+    /// A short hold after a long wait. Among the long ones, these would displace the hold that has delayed them.
+    Delayed = 5,
 }
 
 impl Class {
-    pub const HOLDS: [Class; 4] = [Class::Short, Class::Long, Class::VeryLong, Class::Failure];
-    pub const ALL: [Class; 5] =
-        [Class::Waiter, Class::Short, Class::Long, Class::VeryLong, Class::Failure];
+    pub const HOLDS: [Class; 5] =
+        [Class::Short, Class::Long, Class::VeryLong, Class::Failure, Class::Delayed];
+    pub const ALL: [Class; 6] =
+        [Class::Waiter, Class::Short, Class::Long, Class::VeryLong, Class::Failure, Class::Delayed];
     /// How many shares a user's rows have. A full history keeps twice as much of each as of the one before.
     pub const SHARES: usize = 4;
 
@@ -35,7 +39,10 @@ impl Class {
             None => Class::Waiter,
             Some(_) if place.is_loss() => Class::Failure,
             Some(held) if held >= VERY_LONG_HOLD => Class::VeryLong,
-            Some(held) if held >= LONG_HOLD => Class::Long,
+            Some(held) if held >= LONG => Class::Long,
+            Some(held) if place.ended_at.since(place.joined_at).saturating_sub(held) >= LONG => {
+                Class::Delayed
+            }
             Some(_) => Class::Short,
         }
     }
@@ -50,8 +57,13 @@ impl Class {
         if self == Class::Waiter { 50 } else { 100 }
     }
 
-    /// Below [`Class::SHARES`]. Waiters and short holds have the same.
+    /// Below [`Class::SHARES`].
     pub fn share(self) -> usize {
-        (self as usize).saturating_sub(1)
+        match self {
+            Class::Waiter | Class::Short | Class::Delayed => 0,
+            Class::Long => 1,
+            Class::VeryLong => 2,
+            Class::Failure => 3,
+        }
     }
 }

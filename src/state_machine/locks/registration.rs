@@ -178,6 +178,7 @@ impl Edit<'_> {
             share: None,
             annotation: Annotation { kind: client.kind, label: client.label.to_owned() },
         };
+        self.charge_label(client.label);
         self.places.insert(shared_key, info, self.writer.batch());
         if !is_alone {
             self.note_contention(name);
@@ -207,6 +208,7 @@ impl Edit<'_> {
             // The key of a detached place may stay.
             if let Some(own) = info.registration.as_ref().filter(|it| it.lease == record.lease()) {
                 self.reserve.refund_place(&own.user, record, self.writer.batch());
+                self.reserve.refund_label(&own.user, &info.annotation.label, self.writer.batch());
             }
             self.record_end(record, &row.1, info, removal);
         }

@@ -418,6 +418,7 @@ impl Edit<'_> {
         let &Want { ref name, weight, limit, ref value } = want;
         let record = self.writer.put(key, value, lease, None);
         self.charge_place(&record, None);
+        self.charge_label(&enter.annotation.label);
         let create_revision = record.create_revision();
         let shared = self.writer.shared(key);
         let key = shared.to_bytes();

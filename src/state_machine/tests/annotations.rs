@@ -52,6 +52,20 @@ fn a_place_has_the_kind_that_its_client_said_and_else_that_of_etcds_convention()
 }
 
 #[test]
+fn a_backup_has_only_the_forms_of_places_that_the_previous_release_reads() {
+    let (mut member, mut restored) = (with_sessions(), Member::new());
+    take(&mut member, 0, 1, RequestKind::Once, "session");
+    member.ok(grant(11, 60));
+    member.ok(Command::Join(Join::new(key("n"), LeaseId(11))));
+    let formats = |member: &Member| {
+        let places = member.machine.image().flatten().filter(|it| it.0[0] == schema::PLACE_PREFIX);
+        Vec::from_iter(places.map(|(_, value)| value[0]))
+    };
+    restored.install_backup_of(&member);
+    assert_eq!([formats(&member), formats(&restored)], [[5, 4], [3, 2]]);
+}
+
+#[test]
 fn the_obstacle_of_a_grant_is_the_hold_that_took_most_of_its_wait() {
     let mut member = with_sessions();
     // The first hold is the longest, but ends soon after the last request has come.

@@ -57,6 +57,23 @@ fn losses_failures_and_long_holds_outlast_ordinary_ones_of_their_own_lock_and_of
 }
 
 #[test]
+fn a_slow_hold_outlasts_those_that_it_has_delayed_and_they_outlast_quick_ones() {
+    let mut member = with_sessions();
+    for id in 1..=150 {
+        let label = if id == 1 { "slow" } else { "delayed" };
+        member.ok(command(
+            1,
+            1,
+            SessionAction::Enter(annotated(id, "n", RequestKind::Lock, label)),
+        ));
+    }
+    member.at += 1_000;
+    (1..=150).for_each(|id| _ = member.ok(leave(1, id)));
+    (0..100).for_each(|_| hold(&mut member, "n", "", 0, Outcome::Released));
+    assert_eq!(labels(&member, "n"), [vec!["delayed"; 100], vec!["slow"]].concat());
+}
+
+#[test]
 fn a_history_full_of_losses_leaves_room_for_recent_holds() {
     let (mut member, label) = (with_sessions(), "x".repeat(4_000));
     (0..1_100).for_each(|it| hold(&mut member, &format!("lost{it}"), &label, 0, Outcome::Forced));
