@@ -101,7 +101,9 @@ final class Threads implements Executor {
               while (!isOver.getAsBoolean()) {
                 try {
                   step.run();
-                } catch (InterruptedException | RuntimeException | OutOfMemoryError fault) {
+                } catch (InterruptedException ignored) {
+                  // The thread is the client's own, so an interrupt only ends a pause early.
+                } catch (RuntimeException | OutOfMemoryError fault) {
                   warn("fault", name + " continues after " + fault);
                   LockSupport.parkNanos(PAUSE_AFTER_FAULT_NANOS);
                 }
