@@ -69,13 +69,13 @@ pub use incarnation::stored_incarnation;
 pub use lease::{Lease, LeaseTable, OWNERS_SINCE};
 pub use lease_keys::LeaseKeys;
 pub use locks::{
-    ANNOTATIONS_SINCE, Annotation, Blockage, Candidacy, Claim, ENDINGS_SINCE, End, EndedBy, Enter,
-    ForcedRelease, GiveUpCause, GivenUpHold, HISTORY_SINCE, HeldPlace, LASTING_SESSIONS_SINCE,
-    LockTtl, MAX_EXAMINED_WAITERS, MAX_SESSION_PLACES, OWNED_LEASES_SINCE, PackedPlace, PastJob,
-    PastPlace, PlaceChange, PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax,
-    ReleaseHold, ReleaseRequest, Releaser, Removal, RemovalCause, RequestKind, RequestStanding,
-    RequestState, RequestSummary, SESSIONS_SINCE, Session, SessionAction, SessionCommand,
-    SessionRejection, Share, UNREPORTED_GRANTS_SINCE, Waiter, Want, has_rw_mutex_before,
+    ANNOTATIONS_SINCE, Annotation, AnyPlace, Blockage, Candidacy, Claim, ENDINGS_SINCE, End,
+    EndedBy, Enter, ForcedRelease, GiveUpCause, GivenUpHold, HISTORY_SINCE, HeldPlace,
+    LASTING_SESSIONS_SINCE, LockTtl, MAX_EXAMINED_WAITERS, MAX_SESSION_PLACES, OWNED_LEASES_SINCE,
+    PackedPlace, PastJob, PastPlace, PlaceChange, PlaceInfo, PlaceRole, QueueKey, QueueSize,
+    Registration, Relax, ReleaseHold, ReleaseRequest, Releaser, Removal, RemovalCause, RequestKind,
+    RequestStanding, RequestState, RequestSummary, SESSIONS_SINCE, Session, SessionAction,
+    SessionCommand, SessionRejection, Share, UNREPORTED_GRANTS_SINCE, Want, has_rw_mutex_before,
     names_lease, names_request, queue_key, queue_name, queue_range, rw_mutex_of,
 };
 pub use notes::{NOTES_SINCE, Note};

@@ -77,7 +77,7 @@ const HASH_TABLES: [HashTable; 4] = [
     HashTable {
         file: "state_machine/locks/packed_place.rs",
         field: "names",
-        users: "pack add release info uses_own_api",
+        users: "pack add release info kind uses_own_api",
     },
     // `request` and `places` return the places of one request in any order, and their callers treat those as a set.
     HashTable {

@@ -52,7 +52,7 @@ pub use endings::{ENDINGS_SINCE, GiveUpCause, GivenUpHold, Removal, RemovalCause
 pub use history::{End, EndedBy, HISTORY_SINCE, PastJob, PastPlace};
 pub use key::{names_lease, names_request, queue_key, queue_name, queue_range};
 pub use longest_ttl::LockTtl;
-pub use obstacles::{Blockage, MAX_EXAMINED_WAITERS, Waiter};
+pub use obstacles::{AnyPlace, Blockage, MAX_EXAMINED_WAITERS};
 pub use packed_place::{PackedPlace, PlaceRole};
 pub use places::{ForcedRelease, PlaceChange, PlaceInfo, ReleaseRequest, Releaser};
 pub use queries::{QueueKey, QueueSize};

@@ -20,14 +20,14 @@ pub struct Blockage {
     pub waited: Duration,
     pub waiting: usize,
     pub gave_up: usize,
-    pub waiter: Waiter,
+    /// The first present one, or else the last one that gave up.
+    pub waiter: AnyPlace,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Waiter {
-    /// The first one, and the number of places before it.
+pub enum AnyPlace {
+    /// With the number of places before it.
     Present(QueueKey, usize),
-    /// The last one that gave up.
     Past(PastPlace),
 }
 
@@ -86,8 +86,8 @@ impl Machine {
             return None;
         }
         let waiter = match first {
-            Some(&(token, _)) => Waiter::Present(self.place_at(&name, token)?, turns),
-            None => Waiter::Past(history.place(past.first()?.0)),
+            Some(&(token, _)) => AnyPlace::Present(self.place_at(&name, token)?, turns),
+            None => AnyPlace::Past(history.place(past.first()?.0)),
         };
         let waiting = self.queues.length(&name) - turns;
         Some(Blockage { name, waited, waiting, gave_up: past.len(), waiter })

@@ -95,10 +95,10 @@ fn a_hold_blocks_when_present_and_past_waits_add_up() {
     assert_eq!(blockage(&member, 33_999), None);
     let found = blockage(&member, 34_000).unwrap();
     assert_eq!((found.waited, found.waiting, found.gave_up), (LONG, 1, 1));
-    assert!(matches!(found.waiter, Waiter::Present(_, 1)));
+    assert!(matches!(found.waiter, AnyPlace::Present(_, 1)));
     member.apply_at(35_000, leave(1, 3));
     let found = blockage(&member, 35_000).unwrap();
-    assert!(matches!(found.waiter, Waiter::Past(place) if place.label == "waits"));
+    assert!(matches!(found.waiter, AnyPlace::Past(place) if place.label == "waits"));
 }
 
 #[test]

@@ -1,13 +1,11 @@
 //! What the client of a session and the leader say to each other, after the checks of the API.
 
-use prost::Message;
-
 use super::loss::Loss;
+pub use super::obstacles::{Blocking, Obstacle};
 use crate::inspect::locks::NotGranted;
 use holdfast_base::types::LeaseId;
-use holdfast_messages::pb::holdfastpb::session_response::{Blocking, Busy};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{Enter, HeldPlace, Relax};
+use holdfast_state_machine::{AnyPlace, Enter, HeldPlace, Relax};
 
 /// The first message of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,7 +96,7 @@ impl Order {
     }
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ToClient {
     Attached {
         lease: LeaseId,
@@ -112,17 +110,23 @@ pub enum ToClient {
     Queued {
         id: u64,
         token: i64,
-        obstacle: Option<Box<Busy>>,
+        obstacle: Option<Box<Obstacle>>,
     },
     Granted {
         id: u64,
         token: i64,
         revision: i64,
         places: Vec<HeldPlace>,
-        obstacle: Option<Box<Busy>>,
+        obstacle: Option<Box<Obstacle>>,
     },
-    Explained(Box<Busy>),
-    Blocking(Box<Blocking>),
+    Explained {
+        id: u64,
+        obstacle: Box<Obstacle>,
+    },
+    Blocking {
+        id: u64,
+        blocking: Box<Blocking>,
+    },
     Busy {
         id: u64,
         name: bytes::Bytes,
@@ -161,13 +165,15 @@ impl ToClient {
     pub fn size_bytes(&self) -> usize {
         let variable = match self {
             ToClient::Attached { granted, .. } => size_of_val(&granted[..]),
-            ToClient::Queued { obstacle, .. } => obstacle.as_deref().map_or(0, boxed_bytes),
+            ToClient::Queued { obstacle, .. } => obstacle.as_deref().map_or(0, obstacle_bytes),
             ToClient::Granted { places, obstacle, .. } => {
                 let key_bytes: usize = places.iter().map(|it| 2 * it.key.len()).sum();
-                key_bytes + obstacle.as_deref().map_or(0, boxed_bytes)
+                key_bytes + obstacle.as_deref().map_or(0, obstacle_bytes)
             }
-            ToClient::Explained(obstacle) => boxed_bytes(&**obstacle),
-            ToClient::Blocking(blocking) => boxed_bytes(&**blocking),
+            ToClient::Explained { obstacle, .. } => obstacle_bytes(obstacle),
+            ToClient::Blocking { blocking, .. } => {
+                place_bytes(&blocking.blockage.name, Some(&blocking.blockage.waiter))
+            }
             ToClient::Busy { name, queue, .. } => {
                 2 * name.len() + queue.holder.as_ref().map_or(0, |it| it.record.value().len())
             }
@@ -178,6 +184,16 @@ impl ToClient {
     }
 }
 
-fn boxed_bytes<M: Message>(message: &M) -> usize {
-    size_of::<M>() + message.encoded_len()
+fn obstacle_bytes(obstacle: &Obstacle) -> usize {
+    place_bytes(&obstacle.name, obstacle.holder.as_ref())
+}
+
+fn place_bytes(name: &[u8], place: Option<&AnyPlace>) -> usize {
+    /// The place itself, with its owner and label.
+    const FIXED_BYTES: usize = 1 << 10;
+    let value_bytes = match place {
+        Some(AnyPlace::Present(key, _)) => key.record.value().len(),
+        Some(AnyPlace::Past(_)) | None => 0,
+    };
+    FIXED_BYTES + 2 * name.len() + value_bytes
 }

@@ -319,7 +319,7 @@ impl<'a> SessionStream<'a> {
             }
             FromClient::Explain(id) => {
                 if let Some(obstacle) = obstacles::present(self.node, self.session.lease, id) {
-                    self.unsent.push(ToClient::Explained(obstacle));
+                    self.unsent.push(ToClient::Explained { id, obstacle });
                 }
             }
             FromClient::Exit { id, code } => {
@@ -515,7 +515,7 @@ impl<'a> SessionStream<'a> {
             }
             if let Some(blocking) = obstacles::caused(self.node, lease, id) {
                 self.reports.blocking_sent(id);
-                self.unsent.push(ToClient::Blocking(blocking));
+                self.unsent.push(ToClient::Blocking { id, blocking });
             }
         }
     }

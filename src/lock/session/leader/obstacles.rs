@@ -2,47 +2,61 @@
 
 use std::time::Duration;
 
-use crate::inspect::convert::{count, whole_ms, wire_former_place, wire_place};
+use bytes::Bytes;
+
 use crate::inspect::locks::NotGranted;
-use holdfast_base::types::LeaseId;
-use holdfast_messages::pb::holdfastpb::session_response::{Blocking, Busy};
+use holdfast_base::types::{LeaseId, Timestamp};
 use holdfast_node::Node;
-use holdfast_state_machine::{Blockage, Principal, RequestStanding, Right, Waiter};
+use holdfast_state_machine::{AnyPlace, Blockage, Principal, RequestStanding, Right};
 
 /// A holder is notified when its hold and the waits of others have both lasted this long.
 const LONG_WAIT: Duration = Duration::from_secs(10);
 
+/// What keeps a request from the lock `name`, or has kept it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Obstacle {
+    pub name: Bytes,
+    /// `None` also if the session's user may not read the lock.
+    pub holder: Option<AnyPlace>,
+    /// The number of places before the request.
+    pub ahead: usize,
+    pub now: Timestamp,
+}
+
+/// The waiters of a hold.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Blocking {
+    pub blockage: Blockage,
+    /// Whether the session's user may see the waiter.
+    pub is_readable: bool,
+    pub now: Timestamp,
+}
+
 /// The obstacle of a request that waits.
-pub(super) fn present(node: &Node, lease: LeaseId, id: u64) -> Option<Box<Busy>> {
+pub(super) fn present(node: &Node, lease: LeaseId, id: u64) -> Option<Box<Obstacle>> {
     let state =
         node.request_state(lease, id).filter(|it| it.standing == RequestStanding::Waiting)?;
     let token = Some(state.token);
     let is_lacking = |name: &[u8]| node.queue_position(name, token).own.is_some_and(|it| !it.holds);
     let name = node.request_names(lease, id).into_iter().find(|name| is_lacking(name))?;
     let NotGranted { holder, ahead, now } = NotGranted::read_local(node, &name, token);
-    let holder = holder.filter(|_| may_read(node, lease, &name));
-    let holder = holder.map(|holder| wire_place(node, &holder, 0, now));
-    Some(Box::new(Busy { id, name, holder, position: count(ahead) }))
+    let holder = holder.filter(|_| may_read(node, lease, &name)).map(|it| AnyPlace::Present(it, 0));
+    Some(Box::new(Obstacle { name, holder, ahead, now }))
 }
 
 /// The former holder that has kept a granted request waiting longest.
-pub(super) fn longest(node: &Node, lease: LeaseId, id: u64) -> Option<Box<Busy>> {
+pub(super) fn longest(node: &Node, lease: LeaseId, id: u64) -> Option<Box<Obstacle>> {
     let (name, holder) = node.replica.machine().longest_obstacle(lease, id)?;
-    let holder = may_read(node, lease, &name).then(|| wire_former_place(holder));
-    Some(Box::new(Busy { id, name, holder, position: 0 }))
+    let holder = may_read(node, lease, &name).then_some(AnyPlace::Past(holder));
+    Some(Box::new(Obstacle { name, holder, ahead: 0, now: node.cluster_time() }))
 }
 
 /// The waiters of a granted request, if it has kept them waiting for long.
 pub(super) fn caused(node: &Node, lease: LeaseId, id: u64) -> Option<Box<Blocking>> {
     let now = node.cluster_time();
-    let Blockage { name, waited, waiting, gave_up, waiter } =
-        node.replica.machine().blockage(lease, id, now, LONG_WAIT)?;
-    let waiter = may_read(node, lease, &name).then(|| match waiter {
-        Waiter::Present(key, ahead) => wire_place(node, &key, ahead, now),
-        Waiter::Past(place) => wire_former_place(place),
-    });
-    let (waited_ms, waiting, gave_up) = (whole_ms(waited), count(waiting), count(gave_up));
-    Some(Box::new(Blocking { id, name, waited_ms, waiting, gave_up, waiter }))
+    let blockage = node.replica.machine().blockage(lease, id, now, LONG_WAIT)?;
+    let is_readable = may_read(node, lease, &blockage.name);
+    Some(Box::new(Blocking { blockage, is_readable, now }))
 }
 
 /// The session's user may have lost the right since its request has entered.

@@ -4,17 +4,21 @@ use std::collections::BTreeSet;
 
 use tonic::Status;
 
-use crate::inspect::convert::{count, wire_cause, wire_place};
+use crate::inspect::convert::{count, whole_ms, wire_cause, wire_former_place, wire_place};
 use crate::service::{annotation, check_size, checked_name, checked_text, checked_ttl};
-use crate::session::leader::messages::{Begin, FromClient, Order, OrderKind, ToClient};
-use holdfast_base::types::LeaseId;
+use crate::session::leader::messages::{
+    Begin, Blocking, FromClient, Obstacle, Order, OrderKind, ToClient,
+};
+use holdfast_base::types::{LeaseId, Timestamp};
 use holdfast_grpc::status::{self, LockRefusal};
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::session_request::{self, Request};
 use holdfast_messages::pb::holdfastpb::session_response::{self as wire, Response, refused};
 use holdfast_messages::reason;
 use holdfast_node::{DEFAULT_SESSION_TTL_SECONDS, Node};
-use holdfast_state_machine::{Enter, HeldPlace, MAX_SESSION_PLACES, Relax, RequestKind, Want};
+use holdfast_state_machine::{
+    AnyPlace, Blockage, Enter, HeldPlace, MAX_SESSION_PLACES, Relax, RequestKind, Want,
+};
 
 /// The most names in one request. A fenced write can name as many.
 const MAX_NAMES: usize = 16;
@@ -138,11 +142,15 @@ pub(super) fn to_client(node: &Node, message: ToClient) -> pb::SessionResponse {
             Response::Attached(wire::Attached { lease: lease.0, epoch, ttl_seconds, granted })
         }
         ToClient::Renewed { ping } => Response::Renewed(wire::Renewed { ping_id: ping }),
-        ToClient::Queued { id, token, obstacle } => {
-            Response::Queued(wire::Queued { id, token, obstacle: obstacle.map(|it| *it) })
+        ToClient::Queued { id, token, obstacle } => Response::Queued(wire::Queued {
+            id,
+            token,
+            obstacle: obstacle.map(|it| busy(node, id, *it)),
+        }),
+        ToClient::Explained { id, obstacle } => Response::Explained(busy(node, id, *obstacle)),
+        ToClient::Blocking { id, blocking } => {
+            Response::Blocking(wire_blocking(node, id, *blocking))
         }
-        ToClient::Explained(obstacle) => Response::Explained(*obstacle),
-        ToClient::Blocking(blocking) => Response::Blocking(*blocking),
         ToClient::Granted { id, token, revision, places, obstacle } => {
             let places = places.into_iter().map(held).collect();
             Response::Granted(wire::Granted {
@@ -150,7 +158,7 @@ pub(super) fn to_client(node: &Node, message: ToClient) -> pb::SessionResponse {
                 token,
                 revision,
                 places,
-                obstacle: obstacle.map(|it| *it),
+                obstacle: obstacle.map(|it| busy(node, id, *it)),
             })
         }
         ToClient::Busy { id, name, queue } => {
@@ -175,6 +183,33 @@ pub(super) fn to_client(node: &Node, message: ToClient) -> pb::SessionResponse {
         ToClient::Closed { has_noted_exit } => Response::Closed(wire::Closed { has_noted_exit }),
     };
     pb::SessionResponse { response: Some(response) }
+}
+
+fn busy(node: &Node, id: u64, Obstacle { name, holder, ahead, now }: Obstacle) -> wire::Busy {
+    wire::Busy {
+        id,
+        name,
+        holder: holder.map(|it| any_place(node, it, now)),
+        position: count(ahead),
+    }
+}
+
+fn wire_blocking(
+    node: &Node,
+    id: u64,
+    Blocking { blockage, is_readable, now }: Blocking,
+) -> wire::Blocking {
+    let Blockage { name, waited, waiting, gave_up, waiter } = blockage;
+    let (waited_ms, waiting, gave_up) = (whole_ms(waited), count(waiting), count(gave_up));
+    let waiter = is_readable.then(|| any_place(node, waiter, now));
+    wire::Blocking { id, name, waited_ms, waiting, gave_up, waiter }
+}
+
+fn any_place(node: &Node, place: AnyPlace, now: Timestamp) -> pb::Place {
+    match place {
+        AnyPlace::Present(key, ahead) => wire_place(node, &key, ahead, now),
+        AnyPlace::Past(place) => wire_former_place(place),
+    }
 }
 
 fn held(place: HeldPlace) -> wire::Held {

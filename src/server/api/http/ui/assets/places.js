@@ -65,7 +65,8 @@ export function kindBadge({ kind }) {
  */
 export function who(client) {
   const { owner, user } = client;
-  return [words(owner), user !== "" && user !== owner && faint(" as ", words(user)), labelOf(client)];
+  const login = user !== "" && user !== owner && faint(" as ", words(user));
+  return [words(owner), login, labelOf(client)];
 }
 
 /**
