@@ -100,5 +100,5 @@ async fn the_latest_release_saves_and_restores_a_backup_of_the_newest_cluster_ve
         let (_, rest) = restored.stdout.split_once("in the new cluster ").expect("its id");
         ids.insert(rest.lines().next().map(str::to_owned));
     }
-    assert_eq!(ids.len(), 2, "a member without the pause must not join those that have it");
+    assert_eq!(ids.len(), 1, "both releases make the same state, so their members may meet");
 }
