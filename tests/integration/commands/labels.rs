@@ -61,7 +61,7 @@ async fn a_nested_command_inherits_the_variable_but_not_the_flag() {
     let inner = ["lock", "inner", "--endpoints", &at, "--", "sh", "-c", WAITS];
     for variable in ["pipeline 7", ""] {
         let mut command = holdfast(&at, &["lock", "outer", "--label=step", "--"]);
-        command.arg(&program).args(inner).env("HOLDFAST_LABEL", variable);
+        command.arg(program).args(inner).env("HOLDFAST_LABEL", variable);
         let mut job = Running::start(&mut command);
         job.line().await.expect("it has both locks");
         assert_eq!(holder(&cluster.channel(0), "outer").await.label, "step");
