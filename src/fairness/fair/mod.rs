@@ -13,14 +13,12 @@
 //! | [`permit`] | taking and returning a part of it |
 //! | [`task`] | the time of the runtime's threads, and of those beside it |
 //! | [`priority`] | how much priority the tasks have that keep locks |
-//! | [`gather`] | the writes of several turns share an entry |
 //! | [`accept`] | when the next connection is accepted |
 //! | [`upkeep`] | long work pauses beside writes |
 //! | [`overload`] | who the largest consumer is |
 
 mod accept;
 mod flow;
-mod gather;
 mod overload;
 mod permit;
 mod pool;

@@ -76,28 +76,6 @@ fn one_slow_step_delays_a_renewal_by_one_round_of_a_crowd() {
     assert_eq!(std::iter::from_fn(|| queue.pop()).position(|it| it == slow), Some(99));
 }
 
-#[tokio::test]
-async fn writes_gather_for_a_few_turns_and_only_while_clients_wait() {
-    let (scheduler, clock) = scheduler();
-    let turns = async |writes| {
-        let mut gathering = std::pin::pin!(scheduler.gather(|| writes));
-        let mut turns = 0;
-        while futures::poll!(&mut gathering).is_pending() {
-            turns += 1;
-        }
-        turns
-    };
-    assert_eq!(turns(10).await, 0);
-    let flow = scheduler.flow("a");
-    let _waiting =
-        [QUANTUM.of_runtime() * 100, Units(1)].map(|it| flow.request(Resource::Runtime, it, false));
-    assert_eq!([turns(1).await, turns(10).await, turns(500).await], [0, 8, 0]);
-    let mut gathering = std::pin::pin!(scheduler.gather(|| 10));
-    assert!(futures::poll!(&mut gathering).is_pending());
-    clock.advance(Duration::from_millis(25));
-    assert!(futures::poll!(gathering).is_ready(), "one long turn is the last");
-}
-
 #[test]
 fn connections_that_come_for_one_call_do_not_starve_a_lasting_one() {
     let (scheduler, _) = scheduler();

@@ -2,8 +2,8 @@
 //!
 //! An entry costs one round of consensus, however many commands it has. Local proposals go through the
 //! [`Outbox`], which a task drains whenever it runs: a lone proposal is appended immediately, and under load
-//! everything queued since the last run is batched. While clients wait for their turns, it briefly waits for
-//! their proposals too. Forwarded proposals arrive already batched, and are appended directly in stream order.
+//! everything queued since the last run is batched, with the [`super::arrivals`] of that
+//! moment. Forwarded proposals arrive already batched, and are appended directly in stream order.
 
 use std::mem::DropGuard;
 use std::sync::{Arc, Mutex};
@@ -74,7 +74,7 @@ impl Router {
         });
         loop {
             self.outbox.filled.notified().await;
-            self.replica.scheduler().gather(|| locked(&self.outbox.waiting).calls.len()).await;
+            self.read_arrivals(|| locked(&self.outbox.waiting).calls.len()).await;
             let calls = std::mem::take(&mut locked(&self.outbox.waiting).calls);
             for calls in calls.chunk_by(|one, next| one.term == next.term) {
                 let payloads = calls.iter().map(|call| (call.id, call.payload.clone())).collect();

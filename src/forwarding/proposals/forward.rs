@@ -160,7 +160,7 @@ impl Router {
             }
         };
         tokio::select! {
-            broken = send_batches(term, queue, messages) => broken,
+            broken = send_batches(self, term, queue, messages) => broken,
             ended = ended => ended,
         }
     }
@@ -196,6 +196,7 @@ impl Router {
 
 /// Sends the queued proposals in messages, until the stream ends. Returns the reason.
 async fn send_batches(
+    router: &Router,
     term: u64,
     mut queue: mpsc::Receiver<Bytes>,
     messages: mpsc::Sender<Frame>,
@@ -205,6 +206,9 @@ async fn send_batches(
         if queue.recv_many(&mut waiting, PROPOSALS_PER_MESSAGE).await == 0 {
             return Status::unavailable("this member closed the stream");
         }
+        router.read_arrivals(|| waiting.len() + queue.len()).await;
+        let room = PROPOSALS_PER_MESSAGE - waiting.len();
+        waiting.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(room));
         let mut rest = waiting.drain(..).peekable();
         while rest.peek().is_some() {
             let mut bytes = 0;

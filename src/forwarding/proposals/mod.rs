@@ -1,8 +1,8 @@
 //! From a command to its outcome.
 //!
 //! 1. The [`router`] numbers the call, encodes the entry and remembers the call as open ([`calls`]).
-//! 2. On the leader the entry goes to openraft, together with others that arrive at the same time ([`append`]).
-//!    A follower sends it to the leader over a stream ([`forward`]).
+//! 2. On the leader the entry goes to openraft, and a follower sends it to the leader over a stream
+//!    ([`append`], [`forward`]). Either first reads the other calls that have arrived, so that they share an entry ([`arrivals`]).
 //! 3. The entry is applied on every member. The member that received the call answers it.
 //!
 //! `node/propose.rs` first refuses commands for which the cluster has no space. While many writes are in flight, further ones wait in
@@ -11,6 +11,7 @@
 //! The first entry of a cluster names its [`incarnation`].
 
 mod append;
+mod arrivals;
 pub mod auth_table;
 pub mod calls;
 pub mod forward;
