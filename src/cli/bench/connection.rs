@@ -1,7 +1,8 @@
 //! A single HTTP/2 connection without any extra layers.
 //!
 //! tonic's own channel passes each call to another task, and reconnects. Both would distort the measurement:
-//! they take a quarter of the generator's time for a small call, on cores that it shares with the members.
+//! they take a quarter of the generator's time for a small call, on cores that it shares with the members. Each call takes
+//! one write, as with the lean clients that drive other systems.
 
 use std::io;
 use std::task::{Context, Poll};
@@ -19,6 +20,7 @@ use tonic::body::Body;
 use tower::Service;
 
 use holdfast_raft::dial::Dial;
+use holdfast_server::process::CoalescedWrites;
 use holdfast_server::tls::Dialer;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,7 +56,7 @@ impl Connection {
         let (requests, connection) = Builder::new(TokioExecutor::new())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .handshake(TokioIo::new(stream))
+            .handshake(TokioIo::new(CoalescedWrites::of_requests(stream)))
             .await
             .map_err(io::Error::other)?;
         // When the connection ends, all of its calls fail with its error.

@@ -28,11 +28,25 @@ pub struct CoalescedWrites<S> {
     /// The number of writes since the last flush, and whether one of them filled the library's buffer.
     writes: usize,
     was_full: bool,
+    /// So many writes are flushed at once.
+    max_prompt_writes: usize,
 }
 
 impl<S> CoalescedWrites<S> {
     pub fn new(stream: S) -> CoalescedWrites<S> {
-        CoalescedWrites { stream, buffer: Vec::new(), written: 0, writes: 0, was_full: false }
+        CoalescedWrites {
+            stream,
+            buffer: Vec::new(),
+            written: 0,
+            writes: 0,
+            was_full: false,
+            max_prompt_writes: 1,
+        }
+    }
+
+    /// For a client. hyper flushes the head of a request before it gets to the body, so even one write has a successor.
+    pub fn of_requests(stream: S) -> CoalescedWrites<S> {
+        CoalescedWrites { max_prompt_writes: 0, ..CoalescedWrites::new(stream) }
     }
 }
 
@@ -79,7 +93,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<S> {
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let expects_more = this.was_full || this.writes > 1;
+        let expects_more = this.was_full || this.writes > this.max_prompt_writes;
         (this.writes, this.was_full) = (0, false);
         if expects_more {
             // If no more data follows, the connection's task flushes again on its next run.

@@ -47,6 +47,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Semaphore;
 
+pub use self::coalesce::CoalescedWrites;
 pub use self::error::ServerError;
 pub use self::incoming::AcceptedStream;
 pub use self::lifecycle::{ClientSide, Ports, Server};
