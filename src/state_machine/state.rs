@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::alarm::Alarms;
-use super::locks::{Cell, LockHistory, PlaceInfo, Places, Queues, Sessions};
+use super::locks::{Cell, LockHistory, PlaceInfo, Places, QueueLoader, Queues, Sessions};
 use super::notes::Notes;
 use super::receipts::Receipts;
 use super::reserve::Reserve;
@@ -197,15 +197,16 @@ impl Machine {
         // There are no registered places yet, so this finds those of cluster version 0.
         let places = &machine.places;
         let is_leased_or_queued = |it: &Record| !it.lease().is_none() || places.is_place(it.key());
-        let (keys, mut pairs) = loader.finish(is_leased_or_queued);
+        let (keys, pairs) = loader.finish(is_leased_or_queued);
         machine.keys = keys;
+        machine.places.expect(&pairs);
         try_scan::<Fault>(engine, schema::PLACE_PREFIX, |key, value| {
-            machine.load_place(&key[1..], codec::decode_place(value)?, None, &mut pairs)
+            machine.load_place(&key[1..], codec::decode_place(value)?, None)
         })?;
         try_scan::<Fault>(engine, schema::CELL_PREFIX, |key, value| {
             let cell = schema::cell(key).ok_or_else(|| codec::bad_key("cell", key))?;
             let (key, info) = codec::decode_cell(value)?;
-            machine.load_place(key, info, Some(cell), &mut pairs)
+            machine.load_place(key, info, Some(cell))
         })?;
         machine.derive_tables(&pairs)?;
         Ok(machine)
@@ -237,17 +238,9 @@ impl Machine {
         }
     }
 
-    /// Loads a place after the keys. Adds its pair to `pairs`, unless that has a lease or was a place before.
-    fn load_place(
-        &mut self,
-        key: &[u8],
-        info: PlaceInfo,
-        cell: Option<Cell>,
-        pairs: &mut Vec<Record>,
-    ) -> Result<(), Fault> {
+    /// Loads a place after the keys.
+    fn load_place(&mut self, key: &[u8], info: PlaceInfo, cell: Option<Cell>) -> Result<(), Fault> {
         let shared = self.keys.shared(key).ok_or_else(|| missing_key(key))?;
-        let unleased = self.keys.get(key).filter(|record| record.lease().is_none());
-        pairs.extend(unleased.filter(|_| !self.places.is_place(key)));
         let count = self.places.by_key.len();
         self.places.load(shared.to_bytes(), info, cell);
         if self.places.by_key.len() == count {
@@ -257,18 +250,18 @@ impl Machine {
         Ok(())
     }
 
-    /// Derives lease attachments and queues from `pairs`, which are all pairs with a lease or in a queue,
-    /// and publishes the existing keys to readers.
+    /// Derives lease attachments and queues from `pairs`, which are all pairs with a lease and the places of cluster
+    /// version 0, and publishes the existing keys to readers.
     fn derive_tables(&mut self, pairs: &[Record]) -> Result<(), Fault> {
-        for record in pairs.iter().filter(|record| !record.lease().is_none()) {
-            let (key, lease) = (record.key(), record.lease());
-            let shared = self.keys.shared(key).expect("the pair is current");
-            if !self.leases.attach(lease, self.places.key(&shared)) {
-                let what = format!("key {}", key.escape_ascii());
+        let mut queues = QueueLoader::new(self);
+        for record in pairs {
+            let (key, lease) = (queues.add(self, record), record.lease());
+            if !lease.is_none() && !self.leases.attach(lease, key) {
+                let what = format!("key {}", record.key().escape_ascii());
                 return Err(Fault::corrupt(what, format!("its lease {lease} is missing")));
             }
         }
-        self.derive_queues(pairs);
+        queues.finish(self);
         self.history.publish_keys(self.history.published(), self.keys.counted().clone());
         let mut claimed = self.places.claims.sorted().into_iter().map(|(key, _)| key);
         claimed.find(|key| self.keys.get(key).is_none()).map_or(Ok(()), |key| Err(missing_key(key)))

@@ -39,6 +39,13 @@ impl<K, V> std::fmt::Debug for Table<K, V> {
 }
 
 impl<K: Hash + Ord, V> Table<K, V> {
+    /// A table that takes about `rows` without moving any.
+    pub fn with_capacity(rows: usize) -> Table<K, V> {
+        let count = rows.div_ceil(ROWS_PER_SHARD).next_power_of_two().min(MAX_SHARDS);
+        let shards = (0..count).map(|_| Arc::new(HashTable::with_capacity(rows / count)));
+        Table { shards: shards.collect(), ..Table::default() }
+    }
+
     pub fn len(&self) -> usize {
         self.len
     }
@@ -157,7 +164,8 @@ mod tests {
     #[test]
     fn a_table_is_a_map_and_its_clones_do_not_change() {
         let mut random = Random::new(1);
-        let (mut table, mut model, mut clones) = (Table::default(), BTreeMap::new(), Vec::new());
+        let (mut table, mut model, mut clones) =
+            (Table::with_capacity(600), BTreeMap::new(), Vec::new());
         for step in 0..60_000 {
             let key = random.below(10_000);
             assert_eq!(table.get(&key), model.get(&key));

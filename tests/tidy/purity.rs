@@ -71,7 +71,7 @@ const HASH_TABLES: [HashTable; 4] = [
     HashTable {
         file: "state_machine/table.rs",
         field: "shards",
-        users: "default locate split row insert_row get_mut remove unordered sorted_rows",
+        users: "default with_capacity locate split row insert_row get_mut remove unordered sorted_rows",
     },
     HashTable { file: "mvcc/chain.rs", field: "tables", users: "default get add remove" },
     HashTable {

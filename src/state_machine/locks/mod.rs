@@ -7,6 +7,7 @@
 //! - [`key`]: the form of these keys;
 //! - [`registration`]: which keys are places in a queue, and when they leave it;
 //! - [`queue`]: the order of the places;
+//! - [`loading`]: how a start rebuilds it;
 //! - [`holders`]: which of them hold the lock;
 //! - [`places`], [`packed_place`]: what is stored about a place besides its key;
 //! - [`annotation`]: the kind and the label of a request;
@@ -33,6 +34,7 @@ mod history_rows;
 mod history_users;
 mod holders;
 mod key;
+mod loading;
 mod longest_ttl;
 mod obstacles;
 mod packed_place;
@@ -67,6 +69,7 @@ pub use shares::Share;
 
 pub(super) use cells::Cell;
 pub(super) use history_rows::LockHistory;
+pub(super) use loading::QueueLoader;
 pub(super) use places::Places;
 pub(super) use queue::{Name, Place, Queues};
 pub(super) use registration::JoiningClient;

@@ -183,7 +183,7 @@ pub(super) enum Queue {
 }
 
 impl Queue {
-    fn iter(&self) -> impl Iterator<Item = &Place> {
+    pub fn iter(&self) -> impl Iterator<Item = &Place> {
         let (one, many) = match self {
             Queue::One(only) => (Some(only), None),
             Queue::Many(blocks) => (None, Some(blocks.iter())),

@@ -25,7 +25,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::key::{is_attached_v0, names_lease, names_request, parse_v0, queue_name};
-use super::shares::Shares;
 use super::{
     Annotation, LASTING_SESSIONS_SINCE, PackedPlace, Place, PlaceInfo, Places, Removal,
     RequestKind, Share,
@@ -313,29 +312,6 @@ impl Edit<'_> {
 }
 
 impl Machine {
-    /// Builds the queues from the places among `pairs`, after a start.
-    pub(crate) fn derive_queues(&mut self, pairs: &[Record]) {
-        self.places.shares = Shares::after(self.history.published());
-        let places = Vec::from_iter(pairs.iter().filter(|it| self.places.is_place(it.key())));
-        for record in &places {
-            let key = self.keys.shared(record.key()).expect("the pair is current");
-            self.queues.add(key, record.create_revision());
-            if let Some(row) = self.places.by_key.row(record.key()) {
-                self.places.shares.add(record.create_revision(), row.clone());
-            }
-        }
-        for record in places {
-            let (key, name) = (record.key(), queue_name(record.key()).unwrap_or_default());
-            let is_alone = self.queues.length(name) == 1;
-            let has_turn = is_alone || self.holders(name).has_turn(key);
-            if !is_alone {
-                self.places.mark_contended(key);
-            }
-            self.places.update_standing(key, |standing| standing.has_turn = has_turn);
-            self.places.lease_changed(record.key(), record.lease());
-        }
-    }
-
     /// Whether `record`, current or of an earlier revision, is or was a place in a queue. For a deleted key
     /// this follows from its lease, except for those of sessions: see [`Machine::candidacy`].
     pub fn is_place(&self, record: &Record) -> bool {
