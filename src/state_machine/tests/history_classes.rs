@@ -94,6 +94,7 @@ fn after_any_ends_and_notes_a_restart_finds_the_same_rows() {
         Outcome::GivenUp,
         Outcome::Forced,
     ];
+    let (mut most_failures, mut rare) = (0, Vec::new());
     for round in 0..4_000 {
         // Large labels fill the whole history, and two busy locks fill their own classes.
         let is_large = round % 2_000 > 1_400 && random.one_in(4);
@@ -101,11 +102,16 @@ fn after_any_ends_and_notes_a_restart_finds_the_same_rows() {
         let label = "x".repeat(if is_large { 40_000 } else { 9 });
         let (held_ms, outcome) = (random.pick(&[0, 0, 0, 1_000, 60_000]), random.pick(&outcomes));
         hold(&mut member, &name, &label, held_ms, outcome);
+        rare.extend(is_large.then_some(name));
         if round % 97 == 0 {
+            let jobs = member.machine.past_jobs(b"0");
+            let failures = jobs.iter().filter(|(place, code)| place.is_loss() || *code == Some(1));
+            most_failures = most_failures.max(failures.count());
             let before = member.machine.hash();
             member.restart();
             assert_eq!(member.machine.hash(), before, "round {round}");
         }
     }
-    assert_eq!(member.machine.past_places(b"0").len(), 400);
+    assert_eq!(most_failures, 100, "a class was full");
+    assert!(rare.iter().any(|name| labels(&member, name).is_empty()), "the history was full");
 }

@@ -53,7 +53,8 @@ fn joining(run: &mut Run, way: usize, enqueue: Join, claim: Claim) -> Command {
         3 => join,
         _ => Join { client: Some(client), ..enqueue },
     };
-    Command::Join(Join { claim: Some(claim), ..join })
+    let label = if way % 10 == 8 { "x".repeat(MAX_TEXT_BYTES) } else { String::new() };
+    Command::Join(Join { claim: Some(claim), label, ..join })
 }
 
 fn ending(run: &mut Run, way: usize, head: &Record, claim: Claim) -> Command {
@@ -109,7 +110,11 @@ pub fn sessions(run: &mut Run) {
     run.apply(enter(writer, request(1, &[(&name, WRITE)])));
     let wants = [(&name[..], READ), (&other[..], READ)];
     let wants = &wants[..run.up_to(2)];
-    (1..=count as u64).for_each(|id| _ = run.apply(enter(readers, request(id, wants))));
+    let annotation =
+        Annotation { kind: Some(RequestKind::Lock), label: "x".repeat(MAX_TEXT_BYTES) };
+    for id in 1..=count as u64 {
+        run.apply(enter(readers, Enter { annotation: annotation.clone(), ..request(id, wants) }));
+    }
 
     run.apply(relax(writer, 1, &name, READ));
     ask_for_release(run, &key(&name), 0);
