@@ -150,6 +150,7 @@ impl Lock {
             0 => Command::Join(enqueue),
             1 => Command::Join(self.join()),
             2 => self.claiming(enqueue),
+            3 if self.number % 2 == 1 => self.claiming(Join { label: client, ..self.join() }),
             3 => self.claiming(self.join()),
             4 => self.claiming(Join { client: Some(client), ..enqueue }),
             _ => {
@@ -224,6 +225,11 @@ fn session(member: &mut Aging, phase: Phase, number: i64) {
     let of_epoch = |epoch, action| sessions::command(lease, epoch, action);
     let token_sha256 = token_sha256(number);
     let commands = match phase {
+        Phase::Begin if number % 3 == 0 => {
+            let enter =
+                sessions::annotated(id, &name, RequestKind::Lock, &format!("order-{number}"));
+            vec![sessions::open(lease), of_epoch(1, SessionAction::Enter(enter))]
+        }
         Phase::Begin => vec![sessions::open(lease), sessions::enter(lease, id, &[(&name, WRITE)])],
         Phase::Use => {
             let shared = vec![Fence { name: key(&name), token: token_of(member, name.as_bytes()) }];
