@@ -45,11 +45,20 @@ def test_behind_a_proxy_a_call_starts_one_check_and_is_then_late() -> None:
         assert not bench.did(steps.Check)
 
 
-def test_only_a_heartbeat_resets_the_patience_of_a_waiter() -> None:
+def test_a_heartbeat_resets_the_patience_of_a_waiter() -> None:
     bench = Bench("abc", ttl=60).wait()
     assert pass_checks(bench, 2) == [1.5, 3]
     assert bench.machine.stream
     bench.step(steps.Heartbeat(bench.machine.stream), after=1)
+    assert pass_checks(bench, 1) == [1.5]
+
+
+def test_the_checks_of_one_wait_or_call_do_not_delay_those_of_the_next_wait() -> None:
+    bench = Bench("abc", ttl=60).wait()
+    assert pass_checks(bench, 2) == [1.5, 3]
+    bench.step(steps.Acquire(2, (WANT,)))
+    assert pass_checks(bench, 1) == [0.5]
+    bench.receive(pb.Queued(2, 51))
     assert pass_checks(bench, 1) == [1.5]
 
 

@@ -23,7 +23,8 @@ func Doubled(delay time.Duration, checks int) time.Duration {
 type silence struct {
 	// since is the time of the stream's latest message, or the end of the latest check.
 	since time.Duration
-	// callChecks counts those that the unanswered requests have waited through, and waiterChecks those since a heartbeat.
+	// callChecks counts those that the unanswered requests have waited through, and waiterChecks those since a heartbeat
+	// or a request. A busy session has no quiet second, and so gets no heartbeat.
 	callChecks, waiterChecks int
 	isChecking               bool
 }
@@ -35,7 +36,9 @@ func (m *Machine) noteExpectation() {
 	if expects && !m.expecting {
 		m.expectingSince = m.now
 	}
-	if m.expecting = expects; !expects {
+	if m.expecting = expects; expects {
+		m.silence.waiterChecks = 0
+	} else {
 		m.silence.callChecks = 0
 	}
 }

@@ -53,7 +53,7 @@ func TestOneCheckRunsAtATime(t *testing.T) {
 	s.due(10*second, Check{1})
 }
 
-func TestOnlyAHeartbeatEndsTheDoublingOfAWaitersSilence(t *testing.T) {
+func TestAHeartbeatEndsTheDoublingOfAWaitersSilence(t *testing.T) {
 	s := quiet(t, 3)
 	s.at(second, wire.Queued{ID: 1})
 	areMillis(t, s.checks(6*second), 2500, 5500)
@@ -61,6 +61,15 @@ func TestOnlyAHeartbeatEndsTheDoublingOfAWaitersSilence(t *testing.T) {
 	areMillis(t, s.checks(13*second), 12000)
 	s.at(13*second, wire.Heartbeat{})
 	areMillis(t, s.checks(15*second), 14500)
+}
+
+func TestTheChecksOfOneWaitDoNotDelayThoseOfTheNext(t *testing.T) {
+	s := quiet(t, 3)
+	s.at(second, wire.Queued{ID: 1})
+	areMillis(t, s.checks(6*second), 2500, 5500)
+	s.Step(6*second, Acquire{Handle: 2, Wants: wants})
+	s.at(6*second, wire.Queued{ID: 2})
+	areMillis(t, s.checks(8*second), 7500)
 }
 
 func TestAStallStartsASearchWhoseAttemptsAreCheckedToo(t *testing.T) {

@@ -262,6 +262,8 @@ class Machine(Requests):
                 self._silence.note_response(self._now)
         if self._now >= self._check_at() and (attempt := self._awaited()):
             self._checked = attempt
+            if self._now < self._silence.check_at():
+                self._silence.note_waiter_check()
             self._actions.append(Check(attempt))
 
     # Checks.

@@ -31,6 +31,8 @@ class Silence:
 
     def note_call(self, now: float) -> None:
         self._called_at = min(self._called_at, now)
+        # A busy session has no quiet second, and so gets no heartbeat that would reset it.
+        self._heartbeat_patience = _HEARTBEAT_PATIENCE_SECONDS
 
     def note_idle(self) -> None:
         """All calls have their responses."""
@@ -42,13 +44,16 @@ class Silence:
     def note_heartbeat(self, now: float) -> None:
         self._heard_at, self._heartbeat_patience = now, _HEARTBEAT_PATIENCE_SECONDS
 
+    def note_waiter_check(self) -> None:
+        """Members of the previous release send no heartbeats."""
+        self._heartbeat_patience *= 2
+
     def note_checked(self, now: float, *, may_be_proxied: bool) -> None:
         self._patience = 2 * (PATIENCE_SECONDS if self._called_at < inf else self._patience)
         if may_be_proxied:
             # Further probes could turn a round robin back to the stalled member for the repetition.
             self._patience = inf
         self._heard_at, self._called_at = now, inf
-        self._heartbeat_patience *= 2
 
     def excuse(self, seconds: float) -> None:
         """The time in which the caller was kept from running is no silence of the member."""

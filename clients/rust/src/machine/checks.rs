@@ -20,7 +20,8 @@ pub(super) struct Checks {
     restarted_at: Duration,
     /// For a command. Each check doubles it, until there is a new command.
     patience: Duration,
-    /// For a waiter. Each check doubles it until the next heartbeat, because members of the previous release send none.
+    /// For a waiter. Each check doubles it, because members of the previous release send no heartbeats. A heartbeat
+    /// resets it, and so does a new command: a busy session has no quiet second, and so gets none.
     silence: Duration,
     /// Since when a waiter has had no message.
     waiting_since: Option<Duration>,
@@ -52,6 +53,7 @@ impl Machine {
     }
 
     pub(super) fn note_command(&mut self) {
+        self.checks.silence = SILENCE;
         if std::mem::replace(&mut self.checks.patience, CHECK_AFTER) > CHECK_AFTER {
             self.checks.restarted_at = self.now;
         }

@@ -1,7 +1,7 @@
 //! When the session checks its member, and where it goes after a stall.
 
 use super::scene::Scene;
-use super::{attached, granted, lock, settings};
+use super::{attached, granted, lock, queued, settings};
 use crate::machine::Event;
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_response::{Lost, Response, lost};
@@ -41,6 +41,15 @@ fn a_waiter_without_heartbeats_checks_ever_less_often_until_one_comes() {
     assert_eq!(check_times(&mut scene), [2_500, 5_500, 11_500]);
     scene.at(12.0).step(Event::Heartbeat(1));
     assert_eq!(check_times(&mut scene), [13_500]);
+}
+
+#[test]
+fn the_checks_of_one_wait_do_not_delay_those_of_the_next() {
+    let mut scene = showing(Scene::waiting(settings(), lock("x")));
+    assert_eq!(check_times(&mut scene), [1_500, 4_500]);
+    scene.at(5.0).step(Event::Enter(2, lock("y")));
+    scene.receive(queued(2, 6));
+    assert_eq!(check_times(&mut scene), [6_500]);
 }
 
 #[test]
