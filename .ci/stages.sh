@@ -194,6 +194,7 @@ stage_clients() {
     if in_tier search; then
         conformance -m alone --numprocesses 2
         .ci/clients -m long
+        .ci/clients counters --faults 100 --seed "$seed" --excuse-busy-machine
         return
     fi
     conformance unit
