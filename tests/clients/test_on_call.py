@@ -32,6 +32,8 @@ SHORT_TTL = 10
 HOLD_IS_OVER = 0.8 * LONG_TTL
 # The lock for the endings that the page's own history does not show.
 OTHER = "billing/other"
+# Its caller passes no lease, so it lasts a minute.
+UNLEASED = "billing/unleased"
 # What differs from one night to the next.
 VARYING = {
     "TIME": r"\d{4}-\d\d-\d\dT[\d:.]+Z",
@@ -105,9 +107,10 @@ def stage_silent_holders(night: Night) -> None:
     hold_many(killed, "billing/shards/", 101)
     killed.kill()
 
-    hung = night.service("app-1", watchdog=LONG_TTL / 2)
+    hung = night.service("app-1", watchdog=LONG_TTL / 4)
     held = hung.hold(lock(OTHER))
-    hung.run("jump", seconds=HOLD_IS_OVER)
+    # Past the watchdog's deadline alone: past the session's too, either could be the cause.
+    hung.run("jump", seconds=LONG_TTL / 3)
     held.fails("lost")
     night.await_loss(OTHER, "watchdog")
 
@@ -184,6 +187,7 @@ def night(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Night]:
     with Night() as night:
         for user in ("billing", "ops"):
             night.add_user(user, "secret", "billing/")
+        night.post_as_ops("/v3/lock/lock", {"name": b64encode(UNLEASED.encode()).decode()})
         stage_cleared_run(night)
         stage_silent_holders(night)
         stage_crash(night, tmp_path_factory.mktemp("reap"))
@@ -191,6 +195,7 @@ def night(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Night]:
         stage_stale_write(night)
         stage_changed_password(night, tmp_path_factory.mktemp("password"))
         night.await_message("more holders lost their locks")
+        night.await_loss(UNLEASED, "expired")
         stage_outage(night)
         stage_waiters(night)
         yield night
@@ -230,7 +235,7 @@ def test_a_command_prints_what_the_page_shows(night: Night, tmp_path: Path, bloc
 
 def test_each_ending_has_its_cause_in_the_history_and_once_in_the_log(night: Night) -> None:
     real = []
-    for name in ("billing/sync", OTHER):
+    for name in ("billing/sync", OTHER, UNLEASED):
         rows = table(night.output("locks", "history", name))
         real += zip((row["HOW"] for row in rows), night.history(name), strict=True)
     listed = {how.strip("`"): cause.strip("`") for how, cause, _ in rows_under("`HOW`")}

@@ -100,7 +100,8 @@ fn ended(place: &PastPlace, history: &HistoryResponse) -> String {
 /// The cause, as in the log and the metric, if a holder has lost its lock.
 fn loss(place: &PastPlace) -> Option<&str> {
     let cause = match place.end() {
-        End::Expired if !place.reason.is_empty() => &place.reason,
+        // The lack of a lease explains an expiry, and is no cause of its own in logs and metrics.
+        End::Expired if !["", EndedBy::NO_LEASE].contains(&&*place.reason) => &place.reason,
         End::Expired => "expired",
         End::Revoked if is_by_other_user(place) => "revoked",
         End::Forced => "forced",
