@@ -15,13 +15,14 @@ from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from conftest import PATIENCE, Member
 
 import holdfast_client as holdfast
-from holdfast_client import _holds, _machine
+from holdfast_client import _clock, _holds, _machine
 from holdfast_client import _messages as pb
 
 
@@ -180,6 +181,28 @@ def test_work_may_write_in_the_grace_of_an_unconfirmed_hold(hf: holdfast.Client)
         held._ticket.ended_at -= PATIENCE
         with pytest.raises(holdfast.StaleToken):
             held.put("k", "v")
+
+
+@pytest.mark.parametrize("reports", [False, True])
+@pytest.mark.parametrize(
+    ("watchdog", "cause"), [(300, holdfast.Cause.WATCHDOG), (900, holdfast.Cause.UNCONFIRMED)]
+)
+def test_after_a_pause_past_both_deadlines_the_earlier_is_the_cause(
+    member: Member,
+    monkeypatch: pytest.MonkeyPatch,
+    watchdog: float,
+    cause: holdfast.Cause,
+    reports: bool,
+) -> None:
+    with holdfast.connect(member.endpoint, ttl=600, watchdog=watchdog, timeout=PATIENCE) as hf:
+        held = hf.lock("a").acquire()
+        # Only the work sees this clock, as if it woke before the engine's thread.
+        monkeypatch.setattr(_holds, "_clock", SimpleNamespace(now=lambda: _clock.now() + 1000))
+        if reports:
+            held.progress()
+        with pytest.raises(holdfast.LockLost) as lost:
+            held.release()
+        assert lost.value.cause is cause
 
 
 def test_a_failing_shard_stops_the_others_first(hf: holdfast.Client) -> None:

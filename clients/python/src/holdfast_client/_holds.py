@@ -131,7 +131,7 @@ class Ticket(Pending):
         self.ended_at = inf
         self._logs_all = log.isEnabledFor(logging.DEBUG)
         self._is_withdrawn = self._was_lost_at_work = self._has_logged_blocking = False
-        self._granted_at = inf
+        self._granted_at = self._progress_at = inf
         self._trace: Trace | None = None
 
     def enter(self) -> None:
@@ -184,7 +184,7 @@ class Ticket(Pending):
                 self.asked = Ask(by, reason)
             case pb.Granted(_, token, _, places, obstacle):
                 self.obstacle = obstacle or self.obstacle
-                self._granted_at = self.engine.session.machine.now
+                self._granted_at = self._progress_at = self.engine.session.machine.now
                 self.places = {
                     to_text(held.name): Place(held.slot, held.floor, held.weight, held.limit)
                     for held in places
@@ -269,8 +269,10 @@ class Ticket(Pending):
         if self.error is None and self.token:
             if self.engine.is_inherited():
                 self.end(Cause.FORKED)
-            elif _clock.now() >= self.engine.session.usable_until:
-                self.end(Cause.UNCONFIRMED)
+            elif _clock.now() >= (usable_until := self.engine.session.usable_until):
+                # The earlier deadline is the cause, as on the engine's thread.
+                has_stalled = self._progress_at + self.engine.settings.watchdog <= usable_until
+                self.end(Cause.WATCHDOG if has_stalled else Cause.UNCONFIRMED)
         return self.error is not None
 
     def seconds_left(self) -> float:
@@ -354,7 +356,9 @@ class Ticket(Pending):
 
     def progress(self) -> None:
         if self.engine.settings.watchdog < inf:
-            self.engine.session.progress[self.handle] = _clock.now()
+            # A report after the end of the session must not change the cause.
+            self.has_ended()
+            self.engine.session.progress[self.handle] = self._progress_at = _clock.now()
 
     def only_reports_end(self, error: BaseException | None) -> bool:
         """Whether `error` is no more than the work's reaction to the end of this hold."""
