@@ -1,4 +1,4 @@
-// A service whose traces lead from a slow request to the one that blocks it: see docs/guide/node.md.
+// A service whose traces lead from a slow request to the one that blocks it: see docs/reference/libraries.md.
 // It needs the package prom-client, and prints its spans as lines of JSON. With OpenTelemetry, replace
 // `current.getStore()` by `trace.getActiveSpan()?.spanContext()`, and `printSpan` by `tracer.startSpan`.
 import { AsyncLocalStorage } from "node:async_hooks";

@@ -1,4 +1,4 @@
-"""Shows locks in OpenTelemetry's traces and Prometheus's metrics: see docs/guide/python.md.
+"""Shows locks in OpenTelemetry's traces and Prometheus's metrics: see docs/reference/libraries.md.
 
 Pass `on_lock` to each client, for threads or asyncio. Each request then has its `traceparent` as
 its label, and each wait becomes a span that links to the span of the holder.

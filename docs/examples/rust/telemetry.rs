@@ -1,4 +1,4 @@
-//! Connects a client's hook to OpenTelemetry and Prometheus: see docs/guide/rust.md.
+//! Connects a client's hook to OpenTelemetry and Prometheus: see docs/reference/libraries.md.
 //!
 //! Each request is labelled with its trace. A wait becomes a span that links to the holder's span, so a slow request leads to
 //! the one that has blocked it. Add the crates `opentelemetry` and `prometheus`, install your tracer provider, and call

@@ -1,4 +1,4 @@
-// Connects the locks of a service to OpenTelemetry and Prometheus: see docs/guide/go.md. Copy hook.go into your program.
+// Connects the locks of a service to OpenTelemetry and Prometheus: see docs/reference/libraries.md. Copy hook.go into your program.
 //
 // This service prints its spans. Start it with an address, and send two requests for one customer:
 //
