@@ -60,8 +60,6 @@ def test_a_member_that_hangs_gets_one_of_the_attempts_for_its_name(
         member.send(pb.Refused(reason=pb.Reason.NO_LEADER))
         targets = [dialed.get(timeout=PATIENCE)[1] for _ in range(9)]
         monkeypatch.setattr(_machine, "CLOSE_SECONDS", 0)
-        with pytest.raises(holdfast.Unavailable):
-            hf.close()
     assert targets.count(addresses[0]) == 1
 
 

@@ -168,10 +168,25 @@ def test_a_close_without_a_member_fails_once(
     member: Member, hf: holdfast.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_machine, "CLOSE_SECONDS", 0.1)
+    held = hf.lock("a").acquire()
     member.server.stop(None).wait()
     with pytest.raises(holdfast.Unavailable, match="locks stay"):
         hf.close()
+    assert not held.valid
     hf.close()
+
+
+def test_no_outage_fails_the_close_of_a_client_whose_work_has_finished(
+    member: Member,
+    hf: holdfast.Client,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(_machine, "CLOSE_SECONDS", 0.1)
+    with hf.lock("a"):
+        member.server.stop(None).wait()
+    hf.close()
+    assert "locks stay" in caplog.text
 
 
 def test_work_may_write_in_the_grace_of_an_unconfirmed_hold(hf: holdfast.Client) -> None:

@@ -222,11 +222,12 @@ class BaseClient(KeyJobs, Generic[L]):
         kept = [ticket for ticket in _tickets(engine) if ticket.keeper is caller]
         for ticket in kept:
             ticket.is_keeper_closing = True
+        had_holds = any(it.token and not it.has_left() for it in _tickets(engine))
         engine.drain(limit, only_once=drain is None)
-        return _await_close(engine, limit, kept)
+        return _await_close(engine, limit, kept, had_holds)
 
 
-def _await_close(engine: Engine, drain: float, kept: list[Ticket]) -> Steps:
+def _await_close(engine: Engine, drain: float, kept: list[Ticket], had_holds: bool) -> Steps:
     yield Wait(engine.stopped.changes, engine.stopped.is_settled, drain)
     limit = engine.grace() + CLOSE_SECONDS
     yield Wait(engine.finished.changes, engine.finished.is_settled, limit)
@@ -238,7 +239,7 @@ def _await_close(engine: Engine, drain: float, kept: list[Ticket]) -> Steps:
     for ticket in kept:
         if ticket.has_left():
             ticket.report_end()
-    _check_closed(engine)
+    _check_closed(engine, had_holds)
 
 
 def candidacy(name: str, value: str | bytes, label: str | None) -> Spec:
@@ -269,7 +270,7 @@ def namer(template: str, function: Callable[..., object]) -> Callable[..., str]:
     return name
 
 
-def _check_closed(engine: Engine) -> None:
+def _check_closed(engine: Engine, had_holds: bool) -> None:
     held = [it for it in _tickets(engine) if it.token and it.has_work()]
     if held and not engine.finished.is_done:
         names = describe(held[0].spec.wants)
@@ -278,11 +279,14 @@ def _check_closed(engine: Engine) -> None:
     if is_unrevoked and not engine.has_close_failed:
         engine.has_close_failed = True
         why = engine.session.trouble or "no response in time"
-        raise Unavailable(f"the session was not ended, so its locks stay until it expires: {why}")
+        error = Unavailable(f"the session was not ended, so its locks stay until it expires: {why}")
+        if had_holds:
+            raise error
+        report_unreleased(error)
 
 
 def report_unreleased(error: Unavailable) -> None:
-    """For the end of `with client`, where an outage must not fail a program that has finished."""
+    """An outage must not fail a program that has finished, because it might then run again."""
     log.warning("%s", error, extra={"holdfast_event": "unreleased"})
 
 

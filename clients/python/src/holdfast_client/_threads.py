@@ -644,7 +644,8 @@ class Client(BaseClient[Lock], _Keys):
         After the drain, all holds end with `LockLost`. This releases what this thread has from
         `acquire()`. Other holds stay until their work has returned, for which this waits `grace`
         and five seconds. Then it raises `StillHeld`, and the rest happens in the background.
-        It raises `Unavailable` if no member ends the session, whose locks then stay for the TTL.
+        If no member ends the session, its locks stay for the TTL. That raises `Unavailable` if the
+        client held a lock when the close began, and is otherwise only logged.
 
         Inside a call of `once`, as in a signal handler on its thread, this returns at once, so
         that the call can continue. The end of the interpreter closes a client without a drain.

@@ -596,8 +596,9 @@ class Client(BaseClient[Lock], _Keys):
         After the drain, all holds end with `LockLost`. This releases what this task has from
         `acquire()`. Other holds stay until their work has returned, for which this waits `grace`
         and five seconds. Then it raises `StillHeld`, and the rest happens in the background, as it
-        does if this is cancelled. It raises `Unavailable` if no member ends the session, whose
-        locks then stay for the TTL.
+        does if this is cancelled. If no member ends the session, its locks stay for the TTL. That
+        raises `Unavailable` if the client held a lock when the close began, and is otherwise only
+        logged.
         """
         await _take(self._close(_current_task(), drain))
 
