@@ -4,6 +4,7 @@ import asyncio
 import io
 import itertools
 import multiprocessing
+import re
 import sqlite3
 import subprocess
 import threading
@@ -151,6 +152,7 @@ def test_data_is_a_success_and_stays_unread(judge: Judge) -> None:
             *(iter(rows), reversed(rows), enumerate(rows), zip(rows, rows, strict=True)),
             *(itertools.chain(rows), filter(None, rows), io.StringIO("1\n2\n")),
             *(map(str, rows), map(str.strip, "12"), map(Started._make, ["12", "12"])),
+            re.finditer("[0-9]", "12"),
             *(enumerate(UserList(rows)), map({1: 2}.get, rows)),
             database.execute("VALUES (1), (2)"),
         ]

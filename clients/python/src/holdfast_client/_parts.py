@@ -52,6 +52,8 @@ _ITERATORS = (
 )
 #: Unlike `list`, these cannot run a generator that they are given.
 _CONVERSIONS = (str, int, float, bool)
+#: pandas reads a column with `ndarray.item`, and `re.finditer` calls `search`.
+_READING_METHODS = ("item", "get", "__getitem__", "search")
 #: What `DataFrame.itertuples` calls. All named tuples share it.
 _MAKE_ROW = vars(namedtuple("Row", ()))["_make"].__func__.__code__
 #: The generators of these modules hand out the results of tasks that run without them.
@@ -213,8 +215,7 @@ def _may_work(function: Any) -> bool:
     cls = type(function)
     if cls is MethodType:
         return getattr(function.__func__, "__code__", None) is not _MAKE_ROW
-    # pandas reads a column with `ndarray.item`.
-    if cls is BuiltinMethodType and function.__name__ in ("item", "get", "__getitem__"):
+    if issubclass(cls, BuiltinMethodType) and function.__name__ in _READING_METHODS:
         return False
     if cls is MethodDescriptorType and function.__objclass__ in (str, bytes):
         return False
