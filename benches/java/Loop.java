@@ -2,6 +2,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import holdfast.client.Held;
 import holdfast.client.Holdfast;
+import holdfast.client.Options;
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
 import java.net.URI;
@@ -16,6 +17,7 @@ import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.Executors;
 import java.util.concurrent.atomic.AtomicLong;
+import java.util.stream.IntStream;
 
 /**
  * The timed clients in Java, whose protocol is in benches/report/sides.py.
@@ -24,13 +26,13 @@ import java.util.concurrent.atomic.AtomicLong;
  * etcd's JSON gateway with the JDK's client, and renews nothing.
  */
 final class Loop {
-  private interface Step {
+  interface Step {
     void run() throws Exception;
   }
 
-  private static final String OWN = "w/" + ProcessHandle.current().pid() + "/";
-  private static final String SETTING = "w/config-100/0000000";
-  private static final AtomicLong SERIAL = new AtomicLong();
+  static final String OWN = "w/" + ProcessHandle.current().pid() + "/";
+  private static final String KEY = OWN + "key";
+  static final AtomicLong SERIAL = new AtomicLong();
   private static final List<Held> KEPT = new ArrayList<>();
   private static Holdfast hf;
   private static HttpClient http;
@@ -39,7 +41,9 @@ final class Loop {
 
   public static void main(String[] arguments) throws Exception {
     if (arguments[0].equals("holdfast")) {
-      hf = Holdfast.connect();
+      String label = System.getenv("LABEL");
+      var options = new Options();
+      hf = Holdfast.connect(label == null ? options : options.onLock(it -> it.setLabel(label)));
     } else {
       http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
     }
@@ -89,8 +93,10 @@ final class Loop {
 
   private static Step step(String work, int caller, int size) throws Exception {
     String name = OWN + "n" + caller % size;
+    String value = "x".repeat(size);
+    String config = "w/config-" + size + "/";
     if (hf == null) {
-      return gatewayStep(work, name);
+      return gatewayStep(work, name, value);
     }
     return switch (work) {
       case "lock" -> () -> hf.lock(name).run(held -> {});
@@ -107,14 +113,44 @@ final class Loop {
           () -> (caller % size > 0 ? hf.readLock(OWN + "rw") : hf.lock(OWN + "rw")).run(held -> {});
       case "elect" -> () -> hf.lead(name, "address", held -> {});
       case "once" -> () -> hf.once(name, "id" + SERIAL.incrementAndGet()).run(attempt -> {});
-      case "get" -> () -> hf.get(SETTING).orElseThrow();
+      case "all" -> {
+        var names = IntStream.range(0, size).mapToObj(it -> name + it).toArray(String[]::new);
+        yield () -> hf.all(names).run(held -> {});
+      }
+      case "put" -> () -> hf.put(KEY, value);
+      case "fenced" -> {
+        Held held = hf.lock(OWN + "fence").acquire();
+        held.detach();
+        yield () -> held.put(KEY, value);
+      }
+      case "get" -> {
+        hf.put(KEY, value);
+        yield () -> hf.get(KEY).orElseThrow();
+      }
+      case "publish" -> () -> hf.publish(OWN + "address", "" + SERIAL.incrementAndGet());
+      case "view-load" -> () -> hf.view(config).close();
+      case "view-change" -> {
+        var view = hf.view(config);
+        yield () -> {
+          var before = view.snapshot();
+          hf.put(config + "changing", OWN + SERIAL.incrementAndGet());
+          view.next(before);
+        };
+      }
+      case "proclaim" -> Crowds.proclaim(hf, size);
+      case "group" -> Crowds.group(hf, size);
+      case "shards" -> Crowds.shards(hf, size);
       default -> throw new IllegalArgumentException(work);
     };
   }
 
-  private static Step gatewayStep(String work, String name) throws Exception {
+  private static Step gatewayStep(String work, String name, String value) throws Exception {
+    if (work.equals("put")) {
+      return () -> put(key(KEY), value);
+    }
     if (work.equals("get")) {
-      return () -> post("kv/range", "value", key(SETTING));
+      put(key(KEY), value);
+      return () -> Base64.getDecoder().decode(post("kv/range", "value", key(KEY)));
     }
     String lease = post("lease/grant", "ID", "\"TTL\":900");
     String lock = "\"name\":\"" + base64(name) + "\",\"lease\":" + lease;
@@ -126,10 +162,14 @@ final class Loop {
       post("kv/range", "revision", record);
       String held = post("lock/lock", "key", lock);
       post("kv/range", "revision", record);
-      post("kv/put", "revision", record + ",\"value\":\"" + base64("x".repeat(100)) + "\"");
-      post("kv/put", "revision", record + ",\"value\":\"" + base64("x".repeat(130)) + "\"");
+      put(record, "x".repeat(100));
+      put(record, "x".repeat(130));
       unlock(held);
     };
+  }
+
+  private static void put(String key, String value) throws Exception {
+    post("kv/put", "revision", key + ",\"value\":\"" + base64(value) + "\"");
   }
 
   private static void unlock(String held) throws Exception {

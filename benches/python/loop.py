@@ -21,6 +21,9 @@ OWN = f"w/{os.getpid()}/"
 KEY = f"{OWN}key"
 IS_SINGLE_LOCK = len(sys.argv) > 1
 SERIAL = itertools.count()
+LABEL = os.environ.get("LABEL")
+SHARDS = 256
+POLL_SECONDS = 0.0005
 
 
 def name(caller: int, names: int) -> str:
@@ -33,6 +36,13 @@ def fresh() -> str:
 
 def config(keys: int) -> str:
     return f"w/config-{keys}/"
+
+
+def set_label(event: Any) -> None:
+    event.label = LABEL
+
+
+HOOK = set_label if LABEL else None
 
 
 def address() -> tuple[str, int]:

@@ -2,10 +2,23 @@
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 
 from holdfast_client import aio
 
-from loop import KEY, OWN, AsyncSteps, async_blocks, config, fresh, name, with_tasks
+from loop import (
+    HOOK,
+    KEY,
+    OWN,
+    POLL_SECONDS,
+    SHARDS,
+    AsyncSteps,
+    async_blocks,
+    config,
+    fresh,
+    name,
+    with_tasks,
+)
 
 
 async def nothing(_: object) -> None:
@@ -73,9 +86,39 @@ class Works:
         await all_see()
         return lambda _: step
 
+    async def shards(self, members: int) -> AsyncSteps:
+        """A guest joins until it has half of its share, and leaves until the others have all."""
+        owned = {"host": 0, "guest": 0}
+
+        async def share(role: str, number: int) -> None:
+            async def work(_: object) -> None:
+                owned[role] += 1
+                try:
+                    await asyncio.Future()
+                finally:
+                    owned[role] -= 1
+
+            await self.hf.shards(f"{OWN}shards", work, count=SHARDS, member=f"{role}-{number}")
+
+        async def reach(role: str, count: int) -> None:
+            while owned[role] < count:
+                await asyncio.sleep(POLL_SECONDS)
+
+        async def step() -> None:
+            visit = asyncio.create_task(share("guest", 0))
+            await reach("guest", SHARDS // (members + 1) // 2)
+            visit.cancel()
+            with suppress(asyncio.CancelledError):
+                await visit
+            await reach("host", SHARDS)
+
+        for number in range(members):
+            self.spawn(share("host", number))
+        return lambda _: step
+
 
 async def main() -> None:
-    async with await aio.connect() as hf:
+    async with await aio.connect(on_lock=HOOK) as hf:
         works = Works(hf)
         await with_tasks(works)
         for task in works.tasks:

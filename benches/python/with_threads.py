@@ -1,8 +1,23 @@
 """The works of Holdfast's library with threads."""
 
+import threading
+import time
+
 import holdfast_client
 
-from loop import KEY, OWN, Steps, blocks, config, fresh, name, with_threads
+from loop import (
+    HOOK,
+    KEY,
+    OWN,
+    POLL_SECONDS,
+    SHARDS,
+    Steps,
+    blocks,
+    config,
+    fresh,
+    name,
+    with_threads,
+)
 
 
 class Works:
@@ -62,6 +77,36 @@ class Works:
 
         return lambda _: step
 
+    def shards(self, members: int) -> Steps:
+        """A guest joins until it has half of its share, and leaves until the others have all."""
+        hosts, guest = set[object](), set[object]()
 
-with holdfast_client.connect() as client:
+        def share(member: str, owned: set[object]) -> holdfast_client.Shards:
+            def work(shard: holdfast_client.Shard) -> None:
+                owned.add(shard)
+                try:
+                    shard.sleep(3600)
+                finally:
+                    owned.remove(shard)
+
+            shards = self.hf.shards(f"{OWN}shards", count=SHARDS, member=member)
+            threading.Thread(target=shards.run, args=[work]).start()
+            return shards
+
+        def reach(owned: set[object], count: int) -> None:
+            while len(owned) < count:
+                time.sleep(POLL_SECONDS)
+
+        def step() -> None:
+            visit = share(f"guest-{fresh()}", guest)
+            reach(guest, SHARDS // (members + 1) // 2)
+            visit.cancel()
+            reach(hosts, SHARDS)
+
+        for number in range(members):
+            share(f"host-{number}", hosts)
+        return lambda _: step
+
+
+with holdfast_client.connect(on_lock=HOOK) as client:
     with_threads(Works(client))

@@ -194,9 +194,10 @@ class Cluster(ExitStack):
         return (self.leader() + 1) % 3
 
     def variables(self, *, via_follower: bool = False) -> dict[str, str]:
-        """For a client of one member."""
-        member = self.follower() if via_follower else self.leader()
-        return self.client_variables() | {"ETCDCTL_ENDPOINTS": self.state["endpoints"][member]}
+        """For a client of the leader, or of both followers."""
+        leader, endpoints = self.leader(), self.state["endpoints"][:3]
+        chosen = (it for member, it in enumerate(endpoints) if (member != leader) == via_follower)
+        return self.client_variables() | {"ETCDCTL_ENDPOINTS": ",".join(chosen)}
 
     def cpu_seconds(self) -> float:
         return sum(map(process_seconds, self.pids.values()))

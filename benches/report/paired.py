@@ -15,7 +15,7 @@ Figures = dict[str, float]
 Rounds = Sequence[Figures]
 
 TIME, MEMBERS, CLIENT = "time, ms", "members' CPU, ms", "client's CPU, ms"
-COMMITS, MEMORY = "commits", "MiB"
+COMMITS, MEMORY, P99 = "commits", "MiB", "99th percentile, ms"
 
 
 def in_turn(rounds: int, sides: Sequence[Callable[[], T]]) -> list[list[T]]:
@@ -49,11 +49,11 @@ def median_interval(values: Sequence[float]) -> tuple[float, float]:
     return interval
 
 
-def with_spread(values: Sequence[float]) -> str:
+def with_spread(values: Sequence[float], show: Callable[[float], str] = "{:.2f}".format) -> str:
     if not values:
         return ""
     low, high = median_interval(values)
-    return f"{statistics.median(values):.2f} ({low:.2f} to {high:.2f})"
+    return f"{show(statistics.median(values))} ({show(low)} to {show(high)})"
 
 
 def figure(value: float | None) -> str:

@@ -12,12 +12,15 @@ from sides import Side, bench, command, loop
 
 MEGABYTE = 1_000_000
 LOCK = "lock {name} -- true"
+PIPELINE = "deploy --id run-17"
+LONGEST_LABEL = 256
 SMALL_STORE, LARGE_STORE = 10_000, 300_000
 # The title of each load of locks, with its callers and names.
 LOADS = {"1": (1, 1), "64": (64, 64), "64-on-1": (64, 1)}
 
 # What Holdfast does beyond its peer. The manual shows this for the rows that are behind.
 RENEWS = "The library renews each lock and reports its loss. The peer is a bare HTTP loop."
+IN_GO = "Its library runs in Java or Node. The peer is etcd's client for Go."
 OWN_LEASE = "Each lock has its own lease and a record of its holder. The peer reuses one lease."
 LOADS_LIBRARY = "The process loads a library that renews its locks. The peer renews nothing."
 ORDERED_VIEW = "A view is a sorted, immutable snapshot. The peer fills a hash map."
@@ -28,7 +31,7 @@ READS_RECORD = "It applies the job's rules to its record. The peer only reads a 
 LISTING = "It reports the holder, age and queue of each lock. The peer prints raw keys."
 SURVEY = "It counts all locks, and orders them by their wait. The peer reads a page of keys."
 SAVE = "It encodes and verifies each record. etcd copies its file."
-RESTORE = "It checks each record and builds a store. etcd copies a file, and indexes it later."
+RESTORE = "It checks each record, builds a store and loads it. etcd copies a file and indexes it."
 REBUILDS = "A member loads all values and queues into memory. etcd reads values on demand."
 DELETES = "It ends each lock and records that. For etcd they are only keys."
 ALL_MEMBERS = "It checks every member, and that they form one cluster. The peer asks one member."
@@ -37,6 +40,9 @@ PURE_PYTHON = "Its HTTP/2 is in Python, which survives a fork. The peer uses gRP
 SESSION = "A session commits its owner and epoch. The peer only grants or reads a lease."
 BATCH = "It queues, grants and records each lock. The peer writes keys in one transaction."
 ASSIGNS = "It assigns 256 shards evenly at each change. The peer only passes an event on."
+VERIFIES = "It reads its files from the disk, at a limited pace. The peer hashes cached keys."
+LOSSES = "It searches the history of all locks. The peer reads a page of keys."
+BY_ID = "It finds all that the id holds or waits for. The peer deletes one key."
 DURABLE_RENEWAL = "A renewal is committed on a majority. etcd renews only in its leader's memory."
 
 
@@ -132,9 +138,13 @@ def cli(
     return Row(name, run(f"holdfast {ours}"), "etcdctl", run(f"etcdctl {theirs}"), more)
 
 
+def base64(data: bytes) -> str:
+    return b64encode(data).decode()
+
+
 def call(path: str, **fields: object) -> Side:
     """Bytes are sent as base64. Without fields, this is a GET."""
-    body = json.dumps(fields, default=lambda it: b64encode(it).decode())
+    body = json.dumps(fields, default=base64)
     return loop("go:plain", "call", CALL=f"{path} {body}" if fields else path)
 
 
@@ -143,6 +153,7 @@ def keys(pair: Pair, large: int, view: int) -> Iterator[Row]:
     yield pair.row("fenced-put", "fenced", size=100)
     yield pair.row("get", "get", size=100)
     yield pair.row("put", "put", size=100)
+    yield pair.row("put-64", "put", 64, 100)
     yield pair.row("view-load-100", "view-load", size=100, more=PAGES)
     yield pair.row("view-load-10k", "view-load", size=view, more=ORDERED_VIEW)
     yield pair.row("view-change-10k", "view-change", size=view, more=ORDERED_VIEW)
@@ -159,6 +170,48 @@ def library(pair: Pair, read_write: str = "lock", elect: str = "lock") -> Iterat
     yield pair.row("read-write-64", "read-write", 64, 8, like=read_write)
     yield pair.row("elect-1", "elect", like=elect)
     yield pair.row("once", "once")
+
+
+def shards(pair: Pair, many: int) -> Iterator[Row]:
+    for title, members in (("2", 2), ("16", many)):
+        yield Row(f"shards-among-{title}", loop(pair.ours, "shards", size=members))
+
+
+def beside(pair: Pair, held: int) -> Row:
+    """For the peers that renew nothing, so that held locks would cost them nothing."""
+    return pair.row("lock-beside-2k", "lock-beside", size=held, like="lock 1")
+
+
+def without_etcd_library(pair: Pair, big: Callable[[int], int]) -> Iterator[Row]:
+    """The rows of Java and Node. etcd's client for Go does what a bare loop cannot."""
+    with_go = Pair(pair.ours, "clientv3 in Go", GO.theirs, IN_GO)
+    yield from library(pair)
+    for work in ("get", "put"):
+        yield pair.row(work, work, size=100)
+        yield pair.row(f"{work}-1mb", work, size=min(MEGABYTE, big(MEGABYTE)))
+    yield pair.row("put-64", "put", 64, 100)
+    yield with_go.row("fenced-put", "fenced", size=100)
+    yield with_go.row("all-of-8", "all", size=8)
+    yield with_go.row("publish", "publish")
+    yield with_go.row("view-load-100", "view-load", size=100)
+    yield with_go.row("view-load-10k", "view-load", size=big(10_000))
+    yield with_go.row("view-change-10k", "view-change", size=big(10_000))
+    for title, size in (("10", 10), ("100", big(100))):
+        yield with_go.row(f"proclaim-to-{title}", "proclaim", size=size)
+        yield with_go.row(f"group-of-{title}", "group", size=size)
+    yield from shards(pair, big(16))
+    yield beside(pair, big(2_000))
+
+
+def labels() -> Iterator[Row]:
+    """Each lock has a label, which the libraries set in their hook."""
+    pairs = {"go": GO, "rust": RUST, "python": THREADS, "asyncio": ASYNCIO}
+    for name, pair in (pairs | {"java": JAVA, "node": NODE, "http": HTTP}).items():
+        for title, label in (("1", "order-17"), ("64-on-1", "x" * LONGEST_LABEL)):
+            side = partial(loop, pair.ours, "lock", *LOADS[title])
+            yield Row(f"{name}-{title}", side(LABEL=label), "no label", side())
+    labelled = command("holdfast lock {name} --label order-17 -- true")
+    yield Row("cli-1", labelled, "no label", command(f"holdfast {LOCK}"))
 
 
 def streams(big: Callable[[int], int]) -> Iterator[Row]:
@@ -191,13 +244,26 @@ def store(title: str, count: int) -> Section:
     """Rows on a store whose keys are so many held locks."""
     span = {"key": b"job/", "range_end": b"job0"}
     page = call("/v3/kv/range", **span, limit=50, keys_only=True)
-    save, restored = "snapshot save {folder}/saved", "{folder}/saved --data-dir {folder}/restored"
+    save, restore = "snapshot save {folder}/saved", "restore {folder}/saved"
     add_tenth = partial(sides.fill, work="fill-locks", count=count // 10, prefix="old/")
     churn = partial(sides.fill, work="fill-keys", count=count // 10, prefix="changing/")
     single = partial(cli, before=remove_saved)
     delete, compact = "del old/ --prefix", "compact {revision} --physical"
     overview = loop("go:plain", "call", CALL="/holdfast.v1.Monitor/Overview {}")
     one_lock = call("/v3/kv/range", key=b"job/0000001/", range_end=b"job/00000010")
+    acquire, first_keys = (
+        f"holdfast locks acquire {PIPELINE} --ttl 30m",
+        "get job/ --prefix --limit 50",
+    )
+    # Further keys of the first locks wait for them.
+    add_waiters = partial(sides.fill, work="fill-locks", count=count // 100, prefix="job/")
+
+    def add_losses(cluster: Cluster) -> None:
+        sides.fill(cluster, "fill-locks", count // 100, "lost/")
+        cluster.call(
+            0, "/v3/kv/deleterange", {"key": base64(b"lost/"), "range_end": base64(b"lost0")}
+        )
+
     rows = [
         single("locks", "locks", "get job/ --prefix", more=LISTING),
         single("elections", "elections", "get job/ --prefix", more=LISTING),
@@ -212,21 +278,31 @@ def store(title: str, count: int) -> Section:
         Row("ui-jobs", call("/holdfast.v1.Jobs/ListJobs", prefix=b"")),
         Row("ui-recent", call("/holdfast.v1.Journal/Recent", prefix=b"")),
         Row("ui-usage", call("/holdfast.v1.Usage/Measure", prefix=b"")),
+        Row(
+            "release-id",
+            command(f"holdfast locks release {PIPELINE}", before=partial(sides.run, line=acquire)),
+            "etcdctl",
+            command("etcdctl del deploy", before=partial(sides.run, line="etcdctl put deploy 1")),
+            BY_ID,
+        ),
+        single("verify", "verify", "endpoint hashkv", more=VERIFIES),
         single("save", save, save, more=SAVE),
         Row(
             "restore",
             # These locks have TTLs so long that the pause must be chosen.
             sides.restore(
-                f"holdfast restore {restored} --holdfast-restore-pause 60s", f"holdfast {save}"
+                f"holdfast {restore} --holdfast-restore-pause 60s", f"holdfast {save}", "holdfast"
             ),
             "etcdutl",
-            sides.restore(f"etcdutl snapshot restore {restored}", f"etcdctl {save}"),
+            sides.restore(f"etcdutl snapshot {restore}", f"etcdctl {save}", "etcd"),
             RESTORE,
         ),
         alike("new-member", sides.new_member, REBUILDS),
         alike("restart", sides.restart, REBUILDS),
         cli("delete-tenth", f"{delete} --force", delete, more=DELETES, before=add_tenth),
         cli("compact", compact, compact, before=churn),
+        cli("waits", "locks waits", first_keys, more=SURVEY, before=add_waiters),
+        cli("losses", "locks losses", first_keys, more=LOSSES, before=add_losses),
     ]
     return Section(title, f"a store of {count:,} locks", rows, [("fill-locks", count, "job/")])
 
@@ -254,7 +330,7 @@ def sections(scale: float) -> list[Section]:
         GO.row("publish", "publish"),
         GO.row("proclaim-to-10", "proclaim", size=10, more=OBSERVERS),
         GO.row("group-of-10", "group", size=10, more=MEMBERSHIP),
-        Row("shards-among-16", loop(GO.ours, "shards", size=16)),
+        *shards(GO, big(16)),
         *keys(GO, large, view),
         GO.row("proclaim-to-1k", "proclaim", size=big(1_000), more=OBSERVERS),
         GO.row("group-of-200", "group", size=big(200), more=MEMBERSHIP),
@@ -273,12 +349,8 @@ def sections(scale: float) -> list[Section]:
         ASYNCIO.row("put-64", "put", 64, 100),
         with_etcd3.row("view-load-10k", "view-load", size=view, more=ORDERED_VIEW),
         Row("group-of-50", loop(ASYNCIO.ours, "group", size=big(50))),
+        *shards(ASYNCIO, big(16)),
     ]
-
-    def beside(pair: Pair) -> Row:
-        # These peers renew nothing, so held locks would cost them nothing.
-        return pair.row("lock-beside-2k", "lock-beside", size=held, like="lock 1")
-
     http = [
         *HTTP.locks(like="gateway-lock"),
         HTTP.via_follower("gateway-lock"),
@@ -332,27 +404,38 @@ def sections(scale: float) -> list[Section]:
         ),
         HTTP.row("http-lock-1", "lock", like="gateway-lock"),
         *commands("cli-"),
+        cli("cli-user-get", "user get app", "user get app"),
     ]
     return [
         Section("go", "Go", go, config),
         Section(
             "rust",
             "Rust",
-            [*library(RUST, "read-write", "elect"), *keys(RUST, large, view)],
+            [
+                *library(RUST, "read-write", "elect"),
+                *keys(RUST, large, view),
+                *shards(RUST, big(16)),
+            ],
             config,
         ),
         Section(
             "python",
             "Python, threads",
-            [*library(THREADS), *keys(THREADS, large, view), beside(THREADS)],
+            [
+                *library(THREADS),
+                *keys(THREADS, large, view),
+                *shards(THREADS, big(16)),
+                beside(THREADS, held),
+            ],
             config,
         ),
         Section("asyncio", "Python, asyncio", asyncio, config),
-        Section("java", "Java", [*library(JAVA), JAVA.row("get", "get"), beside(JAVA)], config[:1]),
-        Section("node", "Node", [*library(NODE), NODE.row("get", "get"), beside(NODE)], config[:1]),
+        Section("java", "Java", list(without_etcd_library(JAVA, big)), config),
+        Section("node", "Node", list(without_etcd_library(NODE, big)), config),
         Section("http", "locks over HTTP", http),
         Section("streams", "sessions and changes over HTTP", list(streams(big)), config),
         Section("numbered", "numbered writes", numbered, is_own_peer=True),
+        Section("labels", "labels and hooks", list(labels()), is_own_peer=True),
         Section("gateway", "etcd's JSON gateway", gateway),
         Section("grpc", "etcd's gRPC API", grpc),
         Section("cli", "CLI", cli_rows),

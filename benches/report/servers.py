@@ -5,6 +5,7 @@ import os
 import pwd
 import signal
 import socket
+import ssl
 import subprocess
 import tempfile
 import urllib.request
@@ -21,12 +22,33 @@ START_SECONDS = 60
 ZOOKEEPER_JARS = ["zookeeper", "zookeeper-jute", "metrics-core", "snappy-java", "commons-io"]
 ZOOKEEPER_JARS += ["slf4j-api", "slf4j-nop", "netty-buffer", "netty-codec", "netty-common"]
 ZOOKEEPER_JARS += ["netty-handler", "netty-resolver", "netty-transport"]
+ZOOKEEPER_JARS += ["netty-transport-native-epoll", "netty-transport-native-unix-common"]
+# The only user of a secure cluster.
+USER, PASSWORD = "app", "app-password"
+# A KV bucket, whose "republish" notifies the lean waiters of a delete.
+NATS_BUCKET = {
+    "name": "KV_locks",
+    "subjects": ["$KV.locks.>"],
+    "num_replicas": 3,
+    "storage": "file",
+    "max_msgs_per_subject": 1,
+    "discard": "new",
+    "allow_rollup_hdrs": True,
+    "deny_delete": True,
+    "max_age": 600 * 10**9,
+    "allow_direct": True,
+    "republish": {"src": "$KV.locks.shared.>", "dest": "seen.>"},
+}
 
 
 class Rival(ExitStack):
-    """Its processes and files end with the `with` statement."""
+    """Its processes and files end with the `with` statement.
 
-    def __init__(self) -> None:
+    A secure one has TLS for its clients, and a user that may use only its locks. Only ZooKeeper and
+    NATS can be secure.
+    """
+
+    def __init__(self, *, is_secure: bool) -> None:
         super().__init__()
         self.folder = Path(
             self.enter_context(tempfile.TemporaryDirectory(prefix="holdfast-bench-"))
@@ -34,9 +56,28 @@ class Rival(ExitStack):
         # Each member has one for clients, and two for its peers.
         self.ports, self.peer_ports, self.other_ports = (free_ports(3) for _ in THREE)
         self.version = ""
-        # Returns the ports that a client gets.
-        self.entry: Callable[[], list[int]] = lambda: self.ports
+        self._leads: Callable[[int], bool] = lambda port: port == self.ports[0]
         self._pids: list[int] = []
+        self.is_secure = is_secure
+        self.certificate, self.key = self.folder / "certificate.pem", self.folder / "key.pem"
+        if is_secure:
+            self._sign()
+
+    def _sign(self) -> None:
+        """With the kind of key that the harness gives to Holdfast and etcd."""
+        line = (
+            "openssl req -x509 -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=bench"
+        )
+        more = ["-addext", "subjectAltName=IP:127.0.0.1", "-out", self.certificate]
+        words = map(str, [*line.split(), *more, "-keyout", self.key])
+        subprocess.run(list(words), check=True, capture_output=True)
+
+    def secured(self, connection: socket.socket) -> socket.socket:
+        """Begins TLS if the cluster has it."""
+        if not self.is_secure:
+            return connection
+        context = ssl.create_default_context(cafile=self.certificate)
+        return context.wrap_socket(connection, server_hostname="127.0.0.1")
 
     def file(self, name: str, text: str) -> Path:
         (self.folder / name).parent.mkdir(exist_ok=True)
@@ -64,13 +105,16 @@ class Rival(ExitStack):
             raise TimeoutError(f"{error}: {(self.folder / 'log').read_text()[-1000:]}") from None
 
     def enter_at_leader(self, leads: Callable[[int], bool]) -> None:
-        self.entry = lambda: [port for port in self.ports if leads(port)]
-        self.wait_for("a member leads", self.entry)
+        self._leads = leads
+        self.wait_for("a member leads", lambda: any(map(leads, self.ports)))
 
     def variables(self, *, via_follower: bool = False) -> dict[str, str]:
-        assert not via_follower
-        endpoints = ",".join(f"127.0.0.1:{port}" for port in self.entry())
-        return plain_variables() | {"ETCDCTL_ENDPOINTS": endpoints}
+        """For a client of the leader, or of both followers."""
+        chosen = (f"127.0.0.1:{it}" for it in self.ports if self._leads(it) != via_follower)
+        variables = {"ENDPOINTS": ",".join(chosen)}
+        if self.is_secure:
+            variables |= {"CACERT": str(self.certificate), "USER": USER, "PASSWORD": PASSWORD}
+        return plain_variables() | {f"ETCDCTL_{name}": it for name, it in variables.items()}
 
     def cpu_seconds(self) -> float:
         """Includes the children that PostgreSQL has now."""
@@ -86,25 +130,34 @@ class Rival(ExitStack):
         return 0
 
 
+def connect(port: int) -> socket.socket:
+    return socket.create_connection(("127.0.0.1", port), timeout=5)
+
+
 def zookeeper(rival: Rival) -> None:
     jars = tools.installed() / "debian/usr/share/java"
     rival.version = next(jars.glob("zookeeper-[0-9]*.jar")).stem.removeprefix("zookeeper-")
     peers = [
         f"server.{it + 1}=127.0.0.1:{rival.peer_ports[it]}:{rival.other_ports[it]}" for it in THREE
     ]
+    port_name = "secureClientPort" if rival.is_secure else "clientPort"
     shared = ["tickTime=2000", "initLimit=10", "syncLimit=5", "maxClientCnxns=0", *peers]
-    shared += ["admin.enableServer=false", "clientPortAddress=127.0.0.1"]
+    shared += ["admin.enableServer=false", f"{port_name}Address=127.0.0.1"]
+    if rival.is_secure:
+        store = rival.file("store.pem", rival.key.read_text() + rival.certificate.read_text())
+        shared += ["serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory"]
+        shared += [f"ssl.keyStore.location={store}", "ssl.clientAuth=none"]
     class_path = ":".join(f"{jars}/{it}.jar" for it in ZOOKEEPER_JARS)
     for member, port in enumerate(rival.ports):
         data = rival.file(f"{member}/myid", str(member + 1)).parent
         settings = rival.file(
-            f"{member}.cfg", "\n".join([*shared, f"dataDir={data}", f"clientPort={port}"])
+            f"{member}.cfg", "\n".join([*shared, f"dataDir={data}", f"{port_name}={port}"])
         )
         main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
         rival.spawn("java", "-Xmx1g", "-XX:+UseParallelGC", "-cp", class_path, main, settings)
 
     def leads(port: int) -> bool:
-        with socket.create_connection(("127.0.0.1", port), timeout=5) as connection:
+        with rival.secured(connect(port)) as connection:
             connection.sendall(b"srvr")
             return "Mode: leader" in connection.makefile().read()
 
@@ -150,7 +203,7 @@ def consul(rival: Rival) -> None:
 
 
 def nats(rival: Rival) -> None:
-    """By default it would sync only every two minutes. The client finds the leader."""
+    """By default it would sync only every two minutes."""
     program = tools.installed() / "debian/usr/sbin/nats-server"
     rival.version = tools.version(program)
     routes = [f"nats://127.0.0.1:{port}" for port in rival.peer_ports]
@@ -165,9 +218,38 @@ def nats(rival: Rival) -> None:
                 "routes": routes,
             },
         }
+        if rival.is_secure:
+            rights = {"publish": ["$KV.locks.>", "$JS.API.>"], "subscribe": ["inbox.>", "seen.>"]}
+            user = {"user": USER, "password": PASSWORD, "permissions": rights}
+            settings["authorization"] = {"users": [user]}
+            settings["tls"] = {"cert_file": str(rival.certificate), "key_file": str(rival.key)}
         rival.spawn(program, "-c", rival.file(f"{member}.conf", json.dumps(settings, indent=1)))
     log = rival.folder / "log"
     rival.wait_for("JetStream has a leader", lambda: "new metadata leader" in log.read_text())
+
+    def replicas(verb: str, body: str = "") -> Any:
+        return nats_call(rival, f"$JS.API.STREAM.{verb}.KV_locks", body).get("cluster", {})
+
+    def is_on_all() -> bool:
+        others = replicas("CREATE", json.dumps(NATS_BUCKET)).get("replicas", [])
+        return [it["current"] for it in others] == [True, True]
+
+    rival.wait_for("all members have the bucket", is_on_all)
+    rival.enter_at_leader(
+        lambda port: replicas("INFO").get("leader") == str(rival.ports.index(port))
+    )
+
+
+def nats_call(rival: Rival, subject: str, body: str) -> Any:
+    with connect(rival.ports[0]) as plain:
+        # The server sends its INFO before TLS begins.
+        with plain.makefile() as lines:
+            lines.readline()
+        with rival.secured(plain) as connection, connection.makefile() as lines:
+            login = json.dumps({"verbose": False, "user": USER, "pass": PASSWORD})
+            request = f"SUB inbox.setup 1\r\nPUB {subject} inbox.setup {len(body)}\r\n{body}\r\n"
+            connection.sendall(f"CONNECT {login}\r\n{request}".encode())
+            return json.loads(next((it for it in lines if it.startswith("{")), "{}"))
 
 
 def postgresql(rival: Rival) -> None:

@@ -8,15 +8,17 @@ variables. Each line of its input is one round:
 The callers repeat the work's operation until the seconds have passed, each at least once. The size
 is the number of names, bytes, keys or members, as the work needs. The client then prints
 
-    OPERATIONS SECONDS [CPU_SECONDS MIB]
+    OPERATIONS SECONDS [cpu=SECONDS mib=MIB] [p99=SECONDS]
 
-The optional fields are the totals of the processes that it has run, and replace its own. A client
-serves one work, except that those of Java and Node take locks first to warm up. With the argument
-`single`, a client takes one lock and ends. It exits at the first error.
+`cpu` and `mib` are the totals of the processes that it has run, and replace its own. `p99` is the
+99th percentile at a fixed rate. A client serves one work, except that those of Java and Node take
+locks first to warm up. With the argument `single`, a client takes one lock and ends. It exits at
+the first error.
 """
 
 import json
 import os
+import resource
 import select
 import shlex
 import shutil
@@ -29,8 +31,17 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Protocol
 
 import tools
-from members import PATIENCE_SECONDS, Cluster, peak_mib, process_seconds, until
-from paired import CLIENT, COMMITS, MEMBERS, MEMORY, TIME, Figures
+from members import (
+    PATIENCE_SECONDS,
+    QUOTA,
+    Cluster,
+    free_ports,
+    peak_mib,
+    process_seconds,
+    running,
+    until,
+)
+from paired import CLIENT, COMMITS, MEMBERS, MEMORY, P99, TIME, Figures
 
 Round = Callable[[], Figures]
 # The arguments are the servers and the seconds of a round.
@@ -38,8 +49,8 @@ Side = Callable[[Cluster, float], AbstractContextManager[Round]]
 
 # What a stuck client can cost a run. A single long operation has PATIENCE_SECONDS.
 ROUND_PATIENCE_SECONDS = 60
-# The compilers of Java and Node need so many rounds of 64 callers.
-COMPILER_ROUNDS = 4
+# The compilers of Java and Node need so many rounds of 64 locks, and as many of the work itself.
+COMPILER_ROUNDS = 3
 # `holdfast bench` reads CPU time in ticks of 10 ms.
 LEAST_BENCH_SECONDS = 0.6
 POLL_SECONDS = 0.005
@@ -74,19 +85,20 @@ class Client(ExitStack):
         self.callback(self._kill)
         self._cpu_seconds = 0.0
 
-    def ask(self, order: str, seconds: float) -> tuple[int, float, float, float]:
-        """Returns the operations, their seconds, the CPU seconds since the last call, and MiB."""
+    def ask(self, order: str, seconds: float) -> tuple[int, float, dict[str, float]]:
+        """Returns the operations, their seconds, and the named fields, with `cpu` for this call."""
         process = self._process
         assert process.stdin and process.stdout
         patience = seconds + ROUND_PATIENCE_SECONDS if seconds else PATIENCE_SECONDS
         process.stdin.write(f"{order} {seconds}\n".encode())
         if not select.select([process.stdout], [], [], patience)[0]:
             raise self._failure(f"has not responded within {patience:.0f} s")
-        if not (fields := process.stdout.readline().split()):
+        if not (fields := process.stdout.readline().decode().split()):
             raise self._failure("has ended")
-        cpu, mib = map(float, fields[2:] or (process_seconds(process.pid), peak_mib(process.pid)))
-        used, self._cpu_seconds = cpu - self._cpu_seconds, cpu
-        return int(fields[0]), float(fields[1]), used, mib
+        named = {"cpu": process_seconds(process.pid), "mib": peak_mib(process.pid)}
+        named |= {name: float(value) for name, value in (it.split("=") for it in fields[2:])}
+        named["cpu"], self._cpu_seconds = named["cpu"] - self._cpu_seconds, named["cpu"]
+        return int(fields[0]), float(fields[1]), named
 
     def measure(
         self, servers: Servers, work: str, callers: int, size: int, seconds: float
@@ -95,16 +107,16 @@ class Client(ExitStack):
         # An idle client also uses CPU time, during the rounds of the other side.
         if self._cpu_seconds and work != "command":
             self._cpu_seconds = process_seconds(self._process.pid)
-        count, took, cpu, mib = self.ask(f"{work} {callers} {size}", seconds)
+        count, took, named = self.ask(f"{work} {callers} {size}", seconds)
         if not seconds:
             settle(servers)
         return {
             TIME: 1000 * took * callers / count,
             MEMBERS: 1000 * (servers.cpu_seconds() - before) / count,
-            CLIENT: 1000 * cpu / count,
+            CLIENT: 1000 * named["cpu"] / count,
             COMMITS: (servers.commits() - commits) / count,
-            MEMORY: mib,
-        }
+            MEMORY: named["mib"],
+        } | ({P99: 1000 * named["p99"]} if "p99" in named else {})
 
     def finish(self) -> None:
         """Lets the client make its final checks."""
@@ -146,11 +158,13 @@ def loop(
     @contextmanager
     def side(servers: Servers, seconds: float) -> Iterator[Round]:
         with Client(program, servers.variables(via_follower=via_follower) | more) as client:
+            warm_up = min(seconds / 2, 0.3)
             if program.startswith(("java", "node")):
-                client.ask("lock 64 64", COMPILER_ROUNDS * seconds)
-            client.ask(f"{work} {callers} {size}", min(seconds / 2, 0.3))
+                warm_up = COMPILER_ROUNDS * seconds
+                client.ask("lock 64 64", warm_up)
+            client.ask(f"{work} {callers} {size}", warm_up)
             yield lambda: client.measure(servers, work, callers, size, seconds)
-            if program == "go:rivals":
+            if program in ("go:lean", "go:library"):
                 client.finish()
 
     return side
@@ -171,6 +185,12 @@ def words_of(cluster: Cluster, line: str) -> list[str]:
     if ":" in first:
         return [*tools.command(first), *rest]
     return [str(cluster.holdfast if first == "holdfast" else tools.etcd(first)), *rest]
+
+
+def run(cluster: Cluster, line: str) -> None:
+    subprocess.run(
+        words_of(cluster, line), env=cluster.variables(), check=True, capture_output=True
+    )
 
 
 def command(
@@ -206,23 +226,44 @@ def command(
     return side
 
 
-def restore(line: str, save: str) -> Side:
-    """Restores the file that the command `save` writes. No member takes part."""
+def restore(line: str, save: str, server: str) -> Side:
+    """Restores the file that the command `save` writes, until one new member has served a read.
 
-    def before(cluster: Cluster) -> None:
-        shutil.rmtree(cluster.folder / "restored", ignore_errors=True)
+    The members' CPU time is that of the command and of this member.
+    """
+
+    def measure(cluster: Cluster, _: float) -> Figures:
+        def serves() -> bool:
+            read = b'{"key": "AA=="}'
+            with cluster.opener.open(f"{client}/v3/kv/range", read, PATIENCE_SECONDS):
+                return True
+
         if not (cluster.folder / "saved").exists():
-            words = words_of(cluster, save)
-            subprocess.run(words, env=cluster.variables(), check=True, capture_output=True)
-
-    @contextmanager
-    def side(cluster: Cluster, seconds: float) -> Iterator[Round]:
-        with command(line, before=before)(cluster, seconds) as measure:
-            yield lambda: {
-                field: it for field, it in measure().items() if field not in (MEMBERS, COMMITS)
+            run(cluster, save)
+        shutil.rmtree(cluster.folder / "restored", ignore_errors=True)
+        client, peer = (f"http://127.0.0.1:{it}" for it in free_ports(2))
+        place = "--data-dir {folder}/restored"
+        place += f" --initial-advertise-peer-urls {peer} --initial-cluster default={peer}"
+        listen = f"--listen-peer-urls {peer} --listen-client-urls {client}"
+        start = words_of(cluster, f"{server} {place} {listen} --advertise-client-urls {client}")
+        began, before = time.monotonic(), children_seconds()
+        run(cluster, f"{line} {place}")
+        command_seconds = children_seconds() - before
+        with running([*start, QUOTA], subprocess.DEVNULL, subprocess.DEVNULL) as member:
+            until("the restored member serves", serves, ROUND_PATIENCE_SECONDS, POLL_SECONDS)
+            return {
+                TIME: 1000 * (time.monotonic() - began),
+                MEMBERS: 1000 * (command_seconds + process_seconds(member.pid)),
+                MEMORY: peak_mib(member.pid),
             }
 
-    return side
+    return rounds_of(measure)
+
+
+def children_seconds() -> float:
+    """The CPU time of this process's children that have ended."""
+    used = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return used.ru_utime + used.ru_stime
 
 
 def bench(case: str, clients: int, more: str = "") -> Side:

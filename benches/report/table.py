@@ -48,6 +48,8 @@ FAILED = "failed"
 FILE = tools.BENCHES / "table.csv"
 # A smaller ratio is within the noise of three short rounds.
 BEHIND = 1.1
+# The manual shows the worst reasons, and the worst rows of each. Further reasons go to the README.
+SHOWN_REASONS, SHOWN_NAMES = 10, 2
 
 
 def cells_of(name: str, peer: str, ours: Rounds, theirs: Rounds) -> Cells:
@@ -157,7 +159,12 @@ def summary(all_sections: Sequence[Section], rows: dict[str, Cells]) -> str:
     return pages.table(("interface", "rows", "caller's time", "members' CPU"), body)
 
 
-def behind(reasons: dict[str, str], rows: dict[str, Cells]) -> str:
+def worst_names(names: Sequence[str]) -> str:
+    shown, rest = ", ".join(names[:SHOWN_NAMES]), len(names) - SHOWN_NAMES
+    return f"{shown} and {rest} more" if rest > 0 else shown
+
+
+def write_behind(reasons: dict[str, str], rows: dict[str, Cells]) -> None:
     names: dict[str, list[str]] = {}
     for cells in worst_first(rows.values()):
         if FAILED in cells:
@@ -165,9 +172,10 @@ def behind(reasons: dict[str, str], rows: dict[str, Cells]) -> str:
         elif badness(cells) > BEHIND:
             reason = reasons[cells[0]] or "It does nothing more that explains the difference."
             names.setdefault(reason, []).append(f"`{cells[0]}` {badness(cells):.1f}")
-    body = [[", ".join(it), reason] for reason, it in names.items()]
+    body = [[worst_names(it), reason] for reason, it in names.items()]
     titles = ("rows, and the worse ratio", "what Holdfast does more")
-    return pages.table(titles, body, numbers=False) if body else "No row is behind."
+    for place, part in (("behind", body[:SHOWN_REASONS]), ("also-behind", body[SHOWN_REASONS:])):
+        pages.write(place, pages.table(titles, part, numbers=False) if part else "There are none.")
 
 
 def write(all_sections: Sequence[Section], measured: Sequence[Cells]) -> None:
@@ -178,7 +186,7 @@ def write(all_sections: Sequence[Section], measured: Sequence[Cells]) -> None:
     own = tuple(f"{it.name}/" for it in all_sections if it.is_own_peer)
     rows = {name: it for name, it in rows.items() if not name.startswith(own)}
     pages.write("interfaces", summary(all_sections, rows))
-    pages.write("behind", behind(reasons, rows))
+    write_behind(reasons, rows)
     if (failover := rows.get("grpc/failover")) and FAILED not in failover:
         ours, theirs = failover[COLUMNS.index(TIME)].split(" / ")
         pages.write("failover", f"Writes pause for {ours} ms, and for {theirs} ms with etcd.")

@@ -1,13 +1,16 @@
 """What the commands write, on copies of the real pages."""
 
+import re
 import shutil
 from pathlib import Path
 
 import pytest
 
 import pages
+import rivals
 import sizing
 import table
+from contests import PARTS
 from paired import MEMBERS, TIME
 from rows import RESTORE, sections
 
@@ -25,7 +28,8 @@ def measured(name: str, time_ratio: float, cpu_ratio: float) -> list[str]:
 
 
 def test_each_result_has_a_place_and_other_text_stays() -> None:
-    for name in ("headline", "leads", "rivals", "table-method", "failover", "fleets", "costs"):
+    parts = (f"rivals-{it.name}" for it in PARTS)
+    for name in ("headline", "leads", *parts, "table-method", "failover", "fleets", "costs"):
         page, place = pages.find(name)
         pages.write(name, "\\1 new")
         old, new = place[0], f"<!-- {name} -->\n\\1 new\n<!-- end -->"
@@ -45,6 +49,17 @@ def test_a_later_run_replaces_only_its_rows_and_the_summaries_follow() -> None:
     behind = pages.rows("behind")
     assert list(behind) == ["`cli/get`", "`large/restore` 4.0", "`go/once` 1.2"]
     assert behind["`large/restore` 4.0"][1] == RESTORE
+
+
+def test_a_part_replaces_only_its_leads_and_the_headline_follows() -> None:
+    def row(title: str, sessions: float, service: float) -> dict[str, list[str]]:
+        return {title: [title, *(f"{it} (1 to 9) NATS" for it in (sessions, service))]}
+
+    pages.write("leads", rivals.leads_table({}))
+    rivals.write_leads(row("64 clients, usual libraries", 4.0, 3.0))
+    rivals.write_leads(row("64 clients", 2.04, 1.56))
+    assert list(pages.rows("leads")) == ["64 clients", "64 clients, usual libraries"]
+    assert re.findall(r"\d\.\d", pages.find("headline")[1][1]) == ["2.0", "1.6", "4.0", "3.0"]
 
 
 def test_no_two_rows_have_one_name() -> None:

@@ -2,8 +2,9 @@
 
 import itertools
 
-from paired import TIME, Rounds, figure, in_turn, median_interval, ratios, with_spread
-from rivals import RIVALS, SERVICE, SESSIONS, Results, best_rival
+from contests import BUSY, LEAN, RATES, SERVICE, SESSIONS
+from paired import P99, TIME, Rounds, figure, in_turn, median_interval, ratios, with_spread
+from rivals import Results, best_rival
 from sizing import Costs, machine_cores
 
 
@@ -30,10 +31,16 @@ def test_a_figure_has_no_exponent() -> None:
 
 def test_the_best_rival_is_durable_and_awaits_its_release_if_we_do() -> None:
     times = {"advisory": 1, "zookeeper-ahead": 2, "nats": 3}
-    results: Results = {it: [{TIME: times.get(it.work, 4)}] for it in RIVALS}
+    results: Results = {it: [{TIME: times.get(it.work, 4)}] for it in LEAN.rivals}
     results |= {SESSIONS: [{TIME: 1}], SERVICE: [{TIME: 6}]}
-    found = [best_rival(it, results) for it in (SESSIONS, SERVICE)]
+    found = [best_rival(it, BUSY, results) for it in (SESSIONS, SERVICE)]
     assert [(way.work, lead) for way, lead in found] == [("zookeeper-ahead", [2]), ("nats", [0.5])]
+
+
+def test_at_a_fixed_rate_the_best_rival_has_the_lowest_percentile() -> None:
+    results: Results = {it: [{TIME: 1, P99: 3 if it.work == "row" else 9}] for it in LEAN.rivals}
+    way, lead = best_rival(SERVICE, RATES[0], results | {SERVICE: [{TIME: 1, P99: 2}]})
+    assert (way.work, lead) == ("row", [1.5])
 
 
 def test_a_machine_serves_with_twice_the_cores_of_the_rule() -> None:

@@ -14,8 +14,16 @@ FOLDER = Path(os.environ.get("BENCH_TOOLS", TARGET / "benches")).absolute()
 BENCHES = ROOT / "benches"
 CLIENTS = Path(os.environ.get("CLIENTS_FOLDER", ROOT / "clients")).absolute()
 # The programs of `command` that need a build, apart from those that only some fleets use.
-BUILT = ["harness", "go:holdfast", "go:etcd", "go:plain", "go:rivals", "fleet:go"]
-BUILT += ["java:holdfast", "node:holdfast", "rust:timed"]
+BUILT = ["harness", "go:holdfast", "go:etcd", "go:plain", "go:lean", "go:library"]
+BUILT += ["fleet:go", "java:holdfast", "node:holdfast", "rust:timed"]
+# The files of each client in benches/go/loop, beside main.go.
+GO_FILES = {
+    "holdfast": ["holdfast.go"],
+    "etcd": ["etcd.go"],
+    "plain": ["plain*.go"],
+    "lean": ["rival*.go"],
+    "library": ["library.go", "rivals*.go"],
+}
 
 
 def run(*words: object, cwd: Path = ROOT, **variables: object) -> None:
@@ -42,15 +50,25 @@ def cargo(variable: str, selection: str) -> str:
     return str(next(it["executable"] for it in messages if it.get("executable")))
 
 
+def go_path() -> Path:
+    """Debian's libraries, which are no modules, and Holdfast's."""
+    path = installed() / "go-libraries/usr/share/gocode"
+    ours = path / "src/holdfast.invalid/holdfast"
+    ours.parent.mkdir(exist_ok=True)
+    ours.unlink(missing_ok=True)
+    ours.symlink_to(CLIENTS / "go")
+    return path
+
+
 def go(folder: str, client: str) -> str:
     """Builds main.go with the files of one client."""
     sources, program = BENCHES / "go" / folder, installed() / f"go-{folder}-{client}"
-    files = [sources / "main.go", *sources.glob(f"{client.removesuffix('s')}*.go")]
+    files = [sources / "main.go", *(it for files in GO_FILES[client] for it in sources.glob(files))]
     # Inherited flags could switch the race detector on.
     variables = {"GOFLAGS": "", "GOROOT": "", "CGO_ENABLED": "0", "GOPROXY": "off"}
     variables |= {"GOCACHE": str(FOLDER / "cache/go"), "GOTOOLCHAIN": "local"}
-    if client == "etcd":
-        variables |= {"GO111MODULE": "off", "GOPATH": str(FOLDER / "etcd-go/usr/share/gocode")}
+    if client in ("etcd", "library"):
+        variables |= {"GO111MODULE": "off", "GOPATH": str(go_path())}
     run(FOLDER / "go/bin/go", "build", "-o", program, *files, cwd=CLIENTS / "go", **variables)
     return str(program)
 
@@ -66,7 +84,7 @@ def python(script: Path, venv: str = "python") -> list[str]:
 def java_classes() -> Path:
     classes = FOLDER / "java-classes"
     shutil.rmtree(classes, ignore_errors=True)
-    sources = [BENCHES / "java/Loop.java", *CLIENTS.glob("java/src/main/java/holdfast/**/*.java")]
+    sources = [*BENCHES.glob("java/*.java"), *CLIENTS.glob("java/src/main/java/holdfast/**/*.java")]
     run("javac", "-J-XX:TieredStopAtLevel=1", "-encoding", "UTF-8", "-d", classes, *sources)
     return classes
 

@@ -8,15 +8,14 @@ import (
 	"strings"
 	"sync"
 
-	"go.etcd.io/etcd/clientv3"
-	"go.etcd.io/etcd/clientv3/concurrency"
-	recipe "go.etcd.io/etcd/contrib/recipes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
+	recipe "go.etcd.io/etcd/client/v3/experimental/recipes"
 )
 
 const putsPerTransaction = 100
 
 func connect() *clientv3.Client {
-	user, password := os.Getenv("ETCDCTL_USER"), os.Getenv("ETCDCTL_PASSWORD")
 	return must(clientv3.New(clientv3.Config{Endpoints: endpoints, TLS: trust(), Username: user, Password: password}))
 }
 

@@ -14,7 +14,14 @@ import (
 
 const shardCount = 256
 
-func connect() *holdfast.Client                     { return must(holdfast.Connect(ctx, holdfast.FromEnv())) }
+func connect() *holdfast.Client {
+	settings := holdfast.FromEnv()
+	if label != "" {
+		settings.OnLock = func(_ context.Context, event *holdfast.LockEvent) { event.Label = label }
+	}
+	return must(holdfast.Connect(ctx, settings))
+}
+
 func nothing(context.Context, *holdfast.Held) error { return nil }
 func cycle(lock holdfast.Lock) step                 { return func() { check(lock.Do(ctx, nothing)) } }
 func hold(lock holdfast.Lock) *holdfast.Held        { return must(lock.Acquire(ctx)) }

@@ -1,6 +1,6 @@
 // The timed clients in Go, whose protocol is in benches/report/sides.py.
 //
-// Build this file together with holdfast.go or etcd.go, or with all of plain*.go or rival*.go.
+// Build this file together with the files of one client, which benches/report/tools.py lists.
 package main
 
 import (
@@ -26,10 +26,15 @@ type work func(size int) func(caller int) step
 var (
 	ctx       = context.Background()
 	endpoints = strings.Split(os.Getenv("ETCDCTL_ENDPOINTS"), ",")
+	user      = os.Getenv("ETCDCTL_USER")
+	password  = os.Getenv("ETCDCTL_PASSWORD")
+	label     = os.Getenv("LABEL")
 	own       = fmt.Sprint("w/", os.Getpid(), "/")
 	serial    atomic.Int64
 	filler    = strings.Repeat("x", 1_000_000)
 
+	// runRound returns the number of operations.
+	runRound = repeat
 	// roundOver is closed when the time of the current round has passed.
 	roundOver <-chan struct{}
 	// afterRound runs in each caller after its last step of a round.
@@ -59,13 +64,13 @@ func main() {
 			}
 		}
 		began := time.Now()
-		count := repeat(steps, time.Duration(seconds*float64(time.Second)))
+		count := runRound(steps, time.Duration(seconds*float64(time.Second)))
 		fmt.Println(count, time.Since(began).Seconds(), moreFields())
 	}
 	atEnd()
 }
 
-// repeat runs each step at least once, and returns the number of operations.
+// repeat runs each step at least once, and as often as it can.
 func repeat(steps []step, length time.Duration) int64 {
 	var count atomic.Int64
 	round, stop := context.WithTimeout(ctx, length)
@@ -110,6 +115,8 @@ func name(caller, names int) string { return fmt.Sprint(own, "n", caller%names) 
 func fresh() string                 { return fmt.Sprint(serial.Add(1)) }
 func config(keys int) string        { return fmt.Sprint("w/config-", keys, "/") }
 
+func hostAndPort(endpoint string) string { return endpoint[strings.LastIndex(endpoint, "/")+1:] }
+
 // trust returns nil for a cluster without TLS.
 func trust() *tls.Config {
 	file := os.Getenv("ETCDCTL_CACERT")
@@ -118,7 +125,7 @@ func trust() *tls.Config {
 	}
 	pool := x509.NewCertPool()
 	require(pool.AppendCertsFromPEM(must(os.ReadFile(file))), "no certificate in ", file)
-	return &tls.Config{RootCAs: pool}
+	return &tls.Config{RootCAs: pool, ServerName: "127.0.0.1"}
 }
 
 func require(holds bool, problem ...any) {

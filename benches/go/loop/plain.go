@@ -21,11 +21,10 @@ type object = map[string]any
 var web = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 128, DisableCompression: true, TLSClientConfig: trust()}}
 
 var token = sync.OnceValue(func() string {
-	user := os.Getenv("ETCDCTL_USER")
 	if user == "" {
 		return ""
 	}
-	body := must(json.Marshal(object{"name": user, "password": os.Getenv("ETCDCTL_PASSWORD")}))
+	body := must(json.Marshal(object{"name": user, "password": password}))
 	return decode(send("POST", "/v3/auth/authenticate", "", body))["token"].(string)
 })
 
@@ -71,6 +70,9 @@ func acquire(terms func(caller, size int) object) work {
 			return func() {
 				request := terms(caller, size)
 				request["wait_seconds"] = 60
+				if label != "" {
+					request["label"] = label
+				}
 				grant := post("/v1/locks/acquire", request)
 				release := object{"handle": grant["handle"]}
 				if request["once"] != nil {
@@ -115,7 +117,7 @@ func command(names int) func(int) step {
 	moreFields = func() string {
 		var used syscall.Rusage
 		check(syscall.Getrusage(syscall.RUSAGE_CHILDREN, &used))
-		return fmt.Sprint(time.Duration(used.Utime.Nano()+used.Stime.Nano()).Seconds(), " ", float64(used.Maxrss)/1024)
+		return fmt.Sprint("cpu=", time.Duration(used.Utime.Nano()+used.Stime.Nano()).Seconds(), " mib=", float64(used.Maxrss)/1024)
 	}
 	return func(caller int) step {
 		return func() {

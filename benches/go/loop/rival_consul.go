@@ -15,8 +15,8 @@ type consul struct {
 	isShared     bool
 }
 
-func openConsul(name int, isShared bool) rival {
-	c := &consul{link: dial(endpoints[0]), key: fmt.Sprint("kv/", run, "/", name), isShared: isShared}
+func openConsul(address string, name int, isShared bool) rival {
+	c := &consul{link: dial(address), key: fmt.Sprint("kv/", run, "/", name), isShared: isShared}
 	var session struct{ ID string }
 	text, _ := c.call("PUT", "session/create", `{"TTL": "600s"}`)
 	check(json.Unmarshal(text, &session))

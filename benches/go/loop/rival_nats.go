@@ -9,16 +9,12 @@ import (
 	"io"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 )
 
 const (
 	natsOtherRevision = 10071
 	natsWriteUnderWay = 10164
-	natsBucket        = `{"name": "KV_locks", "subjects": ["$KV.locks.>"], "num_replicas": 3, "storage": "file",
-		"max_msgs_per_subject": 1, "discard": "new", "allow_rollup_hdrs": true, "deny_delete": true, "max_age": 600000000000,
-		"allow_direct": true, "republish": {"src": "$KV.locks.shared.>", "dest": "seen.>"}}`
 )
 
 type nats struct {
@@ -33,47 +29,23 @@ type nats struct {
 }
 
 type natsResponse struct {
-	Seq     int
-	Error   *struct{ Err_code int }
-	State   *struct{ Last_seq int }
-	Cluster *struct {
-		Leader   string
-		Replicas []struct{ Current bool }
-	}
+	Seq   int
+	Error *struct{ Err_code int }
+	State *struct{ Last_seq int }
 }
 
-// natsLeader creates the bucket, and waits until all three servers have it. Their names are their positions.
-var natsLeader = sync.OnceValue(func() string {
-	for ; ; time.Sleep(100 * time.Millisecond) {
-		c := connectNats(endpoints[0], 0, false)
-		// A cluster without a leader may not respond.
-		c.publish("$JS.API.STREAM.CREATE.KV_locks", "", natsBucket)
-		var info natsResponse
-		for info.Cluster == nil && info.Error == nil && c.receivesWithin(time.Second) {
-			if text := c.next(); bytes.HasPrefix(text, []byte("{")) {
-				check(json.Unmarshal(text, &info))
-			}
-		}
-		check(c.Close())
-		if it := info.Cluster; it != nil && len(it.Replicas) == 2 && it.Replicas[0].Current && it.Replicas[1].Current {
-			return endpoints[must(strconv.Atoi(it.Leader))]
-		}
-	}
-})
-
-func connectNats(address string, name int, isShared bool) *nats {
-	c := &nats{link: dial(address), isShared: isShared, tried: -1}
+func openNats(address string, name int, isShared bool) rival {
+	plain := dial(address)
+	// The server sends its INFO before TLS begins.
+	must(plain.in.ReadString('\n'))
+	c := &nats{link: plain.secured(), isShared: isShared, tried: -1}
 	c.key, c.inbox = fmt.Sprint("$KV.locks.own.", run, ".", name), fmt.Sprint("inbox.", run, ".", fresh())
-	must(fmt.Fprintf(c, "CONNECT {\"verbose\":false,\"headers\":true}\r\nSUB %s 1\r\n", c.inbox))
+	login := must(json.Marshal(map[string]any{"verbose": false, "headers": true, "user": user, "pass": password}))
+	must(fmt.Fprintf(c, "CONNECT %s\r\nSUB %s 1\r\n", login, c.inbox))
 	if isShared {
 		c.key = "$KV.locks.shared." + run
 		must(fmt.Fprintf(c, "SUB seen.%s 2\r\n", run))
 	}
-	return c
-}
-
-func openNats(name int, isShared bool) rival {
-	c := connectNats(natsLeader(), name, isShared)
 	// The response also shows that the subscriptions are in place.
 	c.earlier = c.grants(0)
 	return c

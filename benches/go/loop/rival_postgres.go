@@ -1,4 +1,4 @@
-// PostgreSQL, with prepared statements: a lease in a row, whose waiters LISTEN, or an advisory lock.
+// PostgreSQL, with prepared statements: a lease in a row, or an advisory lock.
 package main
 
 import (
@@ -28,30 +28,23 @@ func execute(statement string) []byte {
 	return slices.Concat(bind, message('E', "\x00\x00\x00\x00\x00"), message('S', ""))
 }
 
-func connectPostgres() *postgres {
-	c := &postgres{link: dial(endpoints[0])}
+func connectPostgres(address string) *postgres {
+	c := &postgres{link: dial(address)}
 	c.call(message(0, "\x00\x03\x00\x00user\x00bench\x00database\x00postgres\x00\x00")[1:])
 	return c
 }
 
-func openRow(name int, isShared bool) rival {
-	c, result := connectPostgres(), "true"
-	// A page for each row keeps every update on its page.
-	c.query("CREATE TABLE IF NOT EXISTS " + run +
-		" (name int PRIMARY KEY, owner int, token bigint, until timestamptz, padding char(500)) WITH (fillfactor = 10)")
-	c.query(fmt.Sprint("INSERT INTO ", run, " VALUES (", name, ", NULL, 0, now(), '') ON CONFLICT DO NOTHING"))
-	if isShared {
-		c.query("LISTEN " + run)
-		result = "pg_notify('" + run + "', '') IS NOT NULL"
+func openRow(address string, name int, isShared bool) rival {
+	c := connectPostgres(address)
+	first, take, free := rowStatements(name, isShared)
+	for _, statement := range first {
+		c.query(statement)
 	}
-	return c.prepare(
-		fmt.Sprint("UPDATE ", run, " SET owner = pg_backend_pid(), token = token + 1, until = now() + '30 s', padding = NULL",
-			" WHERE name = ", name, " AND (owner IS NULL OR until < now()) RETURNING token"),
-		fmt.Sprint("UPDATE ", run, " SET owner = NULL WHERE name = ", name, " AND owner = pg_backend_pid() RETURNING ", result))
+	return c.prepare(take, free)
 }
 
-func openAdvisory(name int, _ bool) rival {
-	c := connectPostgres()
+func openAdvisory(address string, name int, _ bool) rival {
+	c := connectPostgres(address)
 	c.isAdvisory = true
 	return c.prepare(fmt.Sprint("SELECT pg_advisory_lock(", name, ")"), fmt.Sprint("SELECT pg_advisory_unlock(", name, ")"))
 }

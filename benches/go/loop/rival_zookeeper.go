@@ -11,7 +11,7 @@ const (
 	zkNoNode, zkNodeExists                                    = -101, -110
 	zkPersistent, zkEphemeralSequential                       = 0, 3
 	zkAllRights                                               = 31
-	zkEventID                                                 = -1
+	zkEventID, zkAuthID, zkAuth                               = -1, -4, 100
 	// Of the count of changes to a node's children, in the response to zkExists.
 	zkChildVersionOffset = 36
 )
@@ -27,10 +27,14 @@ type zookeeper struct {
 
 func zkFolder(name int) string { return fmt.Sprint("/", run, "-", name) }
 
-func openZookeeper(name int, isAhead bool) rival {
-	c := &zookeeper{link: dial(endpoints[0]), folder: zkFolder(name), isAhead: isAhead}
+func openZookeeper(address string, name int, isAhead bool) rival {
+	c := &zookeeper{link: dial(address).secured(), folder: zkFolder(name), isAhead: isAhead}
 	c.send(0, 0, 0, 30_000, 0, 0, string(make([]byte, 16)), byte(0))
 	c.frame()
+	if user != "" {
+		c.send(zkAuthID, zkAuth, 0, "digest", user+":"+password)
+		c.response()
+	}
 	c.create(c.folder, zkPersistent)
 	c.response()
 	return c
@@ -51,8 +55,13 @@ func (c *zookeeper) send(fields ...any) {
 	c.unsent = append(bigEndian.AppendUint32(c.unsent, uint32(len(body))), body...)
 }
 
+// create gives the node only to the user, if there is one.
 func (c *zookeeper) create(node string, mode int) {
-	c.send(1, zkCreate, node, "", 1, zkAllRights, "world", "anyone", mode)
+	scheme, id := "world", "anyone"
+	if user != "" {
+		scheme, id = "auth", ""
+	}
+	c.send(1, zkCreate, node, "", 1, zkAllRights, scheme, id, mode)
 }
 
 func (c *zookeeper) frame() []byte {
@@ -120,10 +129,12 @@ func (c *zookeeper) changes(folder string) int {
 	return int(bigEndian.Uint32(c.response()[zkChildVersionOffset:]))
 }
 
-// flush sends and awaits the last release.
-func (c *zookeeper) flush() { c.changes("/") }
+func (c *zookeeper) flush() {
+	if c.unreadDeletes > 0 {
+		c.changes("/")
+	}
+}
 
-// end closes the session, which would otherwise expire during another measurement.
 func (c *zookeeper) end() {
 	c.send(1, zkClose)
 	c.response()

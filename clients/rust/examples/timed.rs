@@ -1,19 +1,27 @@
 //! Not a recipe: the timed client of the benchmarks, whose protocol is in `benches/report/sides.py`.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use holdfast_client::{Client, Request};
+use holdfast_client::{Client, Config, Request};
 use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+
+const SHARDS: u32 = 256;
+const POLL: Duration = Duration::from_micros(500);
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Outcome<()> {
-    let hf = Client::from_env().await?;
+    let mut config = Config::from_env()?;
+    if let Ok(label) = std::env::var("LABEL") {
+        config = config.on_lock(move |event| event.label.clone_from(&label));
+    }
+    let hf = config.connect().await?;
     if std::env::args().len() > 1 {
         cycle(hf.lock(own("single"))).await?;
         hf.close().await?;
@@ -113,7 +121,42 @@ async fn measure(hf: &Client, work: &str, size: u32, round: Round) -> Outcome<()
             };
             round.repeat(step).await
         }
+        "shards" => shards(hf, size, round).await,
         _ => Err(format!("there is no work {work}").into()),
+    }
+}
+
+/// A guest joins until it works on half of its even share, and leaves until the members have all shards again.
+async fn shards(hf: &Client, members: u32, round: Round) -> Outcome<()> {
+    // The work on a shard owns a clone of one of these.
+    let (group, hosts, guest) = (own(&fresh()), Arc::new(()), Arc::new(()));
+    let share = async |member: String, role: &Arc<()>| {
+        let work = async |_, _| {
+            let _owned = role.clone();
+            std::future::pending::<()>().await;
+        };
+        hf.group(&group, member)?.shards(SHARDS, work).await
+    };
+    let reach = async |role: &Arc<()>, count: u32| {
+        while Arc::strong_count(role) <= count as usize {
+            sleep(POLL).await;
+        }
+    };
+    let step = async |_| {
+        tokio::select! {
+            ended = share("guest".to_owned(), &guest) => ended?,
+            () = reach(&guest, SHARDS / (members + 1) / 2) => {}
+        }
+        reach(&hosts, SHARDS).await;
+        Ok(())
+    };
+    let visits = async {
+        reach(&hosts, SHARDS).await;
+        round.repeat(step).await
+    };
+    tokio::select! {
+        ended = try_join_all((0..members).map(|it| share(format!("host-{it}"), &hosts))) => Ok(ended.map(drop)?),
+        measured = visits => measured,
     }
 }
 
