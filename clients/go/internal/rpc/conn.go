@@ -235,6 +235,10 @@ func (c *conn) roundTrip(ctx context.Context, call exchange, token string) (http
 	defer silence.Stop()
 	requestCtx, endRequest := c.plain.requestContext(ctx)
 	defer endRequest()
+	single, isSingle := call.body.(*singleBody)
+	if isSingle {
+		requestCtx = c.plain.joinHead(requestCtx)
+	}
 	request, err := http.NewRequestWithContext(requestCtx, http.MethodPost, endpoint+call.method, call.body)
 	if err != nil {
 		return nil, broken(endpoint, err)
@@ -247,7 +251,6 @@ func (c *conn) roundTrip(ctx context.Context, call exchange, token string) (http
 	if token != "" {
 		request.Header.Set("Token", token)
 	}
-	single, isSingle := call.body.(*singleBody)
 	if isSingle {
 		request.ContentLength = int64(headBytes + len(single.message))
 	}

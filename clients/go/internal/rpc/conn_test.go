@@ -2,11 +2,13 @@ package rpc
 
 import (
 	"context"
+	"encoding/binary"
 	"net"
 	"net/http"
 	"net/http/httptest"
 	"net/netip"
 	"net/url"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -61,8 +63,8 @@ func TestAllCallsEndWhenTheyAreCancelledAsTheirConnectionBreaks(t *testing.T) {
 	}
 }
 
-// busyConn returns a connection with one unanswered call, to a server that takes so many calls at once.
-func busyConn(t *testing.T, scheme string, maxCalls int) *conn {
+// idleConn returns an unused connection to a server that takes so many calls at once.
+func idleConn(t *testing.T, scheme string, maxCalls int) *conn {
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "application/grpc")
 		if r.URL.Path == "/hang" {
@@ -89,6 +91,12 @@ func busyConn(t *testing.T, scheme string, maxCalls int) *conn {
 	if err != nil {
 		t.Fatal(err)
 	}
+	return conn
+}
+
+// busyConn returns such a connection with one unanswered call.
+func busyConn(t *testing.T, scheme string, maxCalls int) *conn {
+	conn := idleConn(t, scheme, maxCalls)
 	accepted, ended := make(chan struct{}), make(chan *Error, 1)
 	go func() {
 		_, failure := conn.run(t.Context(), exchange{method: "/hang", body: framed(nil), accepted: func() { close(accepted) }}, "")
@@ -133,5 +141,33 @@ func TestAFullConnectionIsSpentAndSendsNothing(t *testing.T) {
 				t.Error("the connection is still in use")
 			}
 		})
+	}
+}
+
+// A headCounter counts the writes that consist of one HEADERS frame.
+type headCounter struct {
+	net.Conn
+	loneHeads atomic.Int64
+}
+
+func (s *headCounter) Write(from []byte) (int, error) {
+	const prefixBytes, headers = 9, 1
+	if lengthAndType := uint32(len(from)-prefixBytes)<<8 | headers; binary.BigEndian.Uint32(from) == lengthAndType {
+		s.loneHeads.Add(1)
+	}
+	return s.Conn.Write(from)
+}
+
+func TestTheHeadOfACallLeavesWithItsBody(t *testing.T) {
+	conn := idleConn(t, "http", 100)
+	socket := &headCounter{Conn: conn.plain.Conn}
+	conn.plain.Conn = socket
+	for range 5 {
+		if _, failure := conn.unary(t.Context(), "/answer", []byte("request")); failure != nil {
+			t.Fatal(failure)
+		}
+	}
+	if count := socket.loneHeads.Load(); count > 0 {
+		t.Errorf("%d heads have taken a write of their own", count)
 	}
 }

@@ -3,13 +3,21 @@ package rpc
 import (
 	"context"
 	"net"
+	"net/http/httptrace"
+	"sync"
 	"sync/atomic"
 )
 
-// A watchedSocket knows that it is broken before net/http does.
+// A watchedSocket knows that it is broken before net/http does. It also sends the head of a call together with its body,
+// which net/http writes separately.
 type watchedSocket struct {
 	net.Conn
 	isBroken atomic.Bool
+	// expectsHead is set while net/http encodes a head that a body will follow at once.
+	expectsHead atomic.Bool
+
+	writing sync.Mutex
+	unsent  []byte
 }
 
 func (s *watchedSocket) Read(into []byte) (int, error) {
@@ -21,11 +29,29 @@ func (s *watchedSocket) Read(into []byte) (int, error) {
 }
 
 func (s *watchedSocket) Write(from []byte) (int, error) {
-	count, err := s.Conn.Write(from)
+	s.writing.Lock()
+	defer s.writing.Unlock()
+	if s.expectsHead.Swap(false) {
+		s.unsent = append(s.unsent, from...)
+		return len(from), nil
+	}
+	all := from
+	if s.unsent != nil {
+		all, s.unsent = append(s.unsent, from...), nil
+	}
+	count, err := s.Conn.Write(all)
 	if err != nil {
 		s.isBroken.Store(true)
 	}
-	return count, err
+	return max(0, count-(len(all)-len(from))), err
+}
+
+// joinHead returns the context for a request whose body is ready. Its head leaves with the next write, which is that body,
+// or the reset of its stream. net/http reports the fields of a head under the lock that its write has too.
+func (s *watchedSocket) joinHead(ctx context.Context) context.Context {
+	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		WroteHeaderField: func(string, []string) { s.expectsHead.Store(true) },
+	})
 }
 
 // requestContext ends with ctx, unless the socket has broken, which ends the request anyway. If a request is cancelled
