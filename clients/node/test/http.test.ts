@@ -43,6 +43,27 @@ test("more requests can be open than a proxy allows streams", PATIENCE, async (c
   assert.ok(responses.every((it) => it.status === 200));
 });
 
+test("a complete exchange sends no reset", PATIENCE, async (context) => {
+  const served = deferred<ServerHttp2Stream>();
+  const { send } = await connected(context, (stream) => {
+    served.resolve(stream);
+    stream.on("end", () => {
+      stream.respond(JSON_HEAD);
+      stream.end("{}");
+    });
+  });
+  const first = send();
+  // The streams of both sides share the method that resets them.
+  const shared: ServerHttp2Stream = Object.getPrototypeOf(
+    Object.getPrototypeOf(await served.promise),
+  );
+  const close = context.mock.method(shared, "close");
+  await first;
+  await send();
+  const codes = close.mock.calls.map((it) => it.arguments[0]);
+  assert.ok(!codes.includes(constants.NGHTTP2_CANCEL));
+});
+
 test("only a refused stream is certainly not processed", PATIENCE, async (context) => {
   const faults: ((stream: ServerHttp2Stream) => void)[] = [
     (stream) => stream.close(constants.NGHTTP2_REFUSED_STREAM),

@@ -225,9 +225,12 @@ class Session {
     }
     const ended = new Stop();
     onAbort(ended, () => {
-      stream.close(constants.NGHTTP2_CANCEL);
-      // A stream with unread data would stay open.
-      stream.destroy();
+      // A complete exchange closes by itself. A reset would cost a packet, and proxies limit them.
+      if (!(stream.readableEnded && stream.writableFinished)) {
+        stream.close(constants.NGHTTP2_CANCEL);
+        // A stream with unread data would stay open.
+        stream.destroy();
+      }
       onEnd();
     });
     const reading = read(stream, isStream ? ended : undefined, this);
