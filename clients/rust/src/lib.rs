@@ -79,6 +79,7 @@ mod login;
 mod machine;
 mod once;
 mod outcome;
+mod packets;
 mod password;
 mod pb;
 mod redirect;

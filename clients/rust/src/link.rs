@@ -24,6 +24,7 @@ use tonic_prost::ProstCodec;
 use crate::error::{CLUSTER, Error, NO_BEGIN, NO_FOLLOW, root_cause};
 use crate::flight::Flight;
 use crate::login::{Login, TOKEN, Token};
+use crate::packets::WholeCalls;
 use crate::pb::etcd::TxnResponse;
 use crate::pb::holdfast::Reason;
 use crate::route::{Dialer, UNRESOLVED};
@@ -98,7 +99,8 @@ impl Connection {
         assumed: Option<&str>,
     ) -> Result<Connection, Status> {
         let activity = Arc::new(Activity::default());
-        let mut stream = Some(Metered(dialer.dial(&url, address).await?, activity.clone()));
+        let stream = WholeCalls::wrap(dialer.dial(&url, address).await?);
+        let mut stream = Some(Metered(stream, activity.clone()));
         let once = tower::service_fn(move |_| {
             std::future::ready(
                 stream.take().map(TokioIo::new).ok_or_else(|| io::Error::other(SPENT)),
@@ -134,7 +136,7 @@ impl Connection {
                     chosen => dialer.dial(&url, chosen).await,
                 };
                 let stream = stream.map_err(|status| io::Error::other(status.message()))?;
-                Ok::<_, io::Error>(TokioIo::new(Metered(stream, activity)))
+                Ok::<_, io::Error>(TokioIo::new(Metered(WholeCalls::wrap(stream), activity)))
             }
         });
         let channel = endpoint(&url)
