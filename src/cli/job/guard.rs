@@ -37,6 +37,8 @@ pub enum Order {
         deadlines: Deadlines,
         rewinds: Vec<Rewind>,
         access: Access,
+        /// Whether another attempt may follow a failure, here or on another machine.
+        may_repeat: bool,
     },
     Renewed(Deadlines),
     Lost,
@@ -93,17 +95,17 @@ pub fn run(
     setpgid(None, None)?;
     let events = system.prepare_guard()?;
     let mut wrapper = Wrapper { socket: BufReader::new(wrapper), line: Vec::new(), is_gone: false };
-    let mut spared = Vec::new();
     while let Some(order) = wrapper.receive() {
         // Other orders were meant for the previous job.
-        let Order::Start { variables, deadlines, rewinds, access } = order else { continue };
+        let Order::Start { variables, deadlines, rewinds, access, may_repeat } = order else {
+            continue;
+        };
         wrapper.socket.get_ref().set_nonblocking(true)?;
         if BootTime::now() >= deadlines.stop_at {
             wrapper.send(&Report::Lost);
             wrapper.send(&Report::Ended(None));
             break;
         }
-        signals::set_ignored(libc::SIGCHLD, false);
         set_variables(variables);
         // Earlier signals say nothing about this job.
         while events.next_signal().is_some() {}
@@ -140,6 +142,7 @@ pub fn run(
                     system,
                     events: &*events,
                     kind,
+                    may_repeat,
                     command,
                     group: Some(command),
                     status: None,
@@ -148,7 +151,6 @@ pub fn run(
                     stop: Stop::new(policy, deadlines),
                     ending_signal: None,
                     exit: None,
-                    earlier_daemons: spared,
                     daemons: None,
                     has_reported_protected: false,
                 };
@@ -156,7 +158,6 @@ pub fn run(
                 if guard.exit == Some(Exit::Detaches) {
                     break;
                 }
-                spared = guard.daemons();
             }
             Err(error) => {
                 sentinel.map(Sentinel::finish);
@@ -164,12 +165,9 @@ pub fn run(
                 wrapper.send(&Report::NotStarted { reason: error.to_string(), is_missing });
             }
         }
-        if kind == Kind::Plain {
+        if !may_repeat {
             break;
         }
-        // A daemon may end during the wait, and whatever has stopped it waits until it is collected.
-        signals::set_ignored(libc::SIGCHLD, true);
-        processes::reap(|_, _| {});
         wrapper.socket.get_ref().set_nonblocking(false)?;
     }
     Ok(())
@@ -192,6 +190,7 @@ struct Guard<'a> {
     system: &'a dyn System,
     events: &'a dyn Events,
     kind: Kind,
+    may_repeat: bool,
     command: Pid,
     /// The command's process group, as long as that exists.
     group: Option<Pid>,
@@ -205,8 +204,6 @@ struct Guard<'a> {
     ending_signal: Option<i32>,
     /// What the end of the command has meant.
     exit: Option<Exit>,
-    /// The sessions that earlier attempts have left. They are no part of this job.
-    earlier_daemons: Vec<Pid>,
     /// The sessions that are spared, once the others have been signalled. A session whose parent ends only then, as that
     /// of `su -c` does, has not left the job on purpose.
     daemons: Option<Vec<Pid>>,
@@ -260,12 +257,6 @@ impl Guard<'_> {
             _ if child == self.command && self.status.is_none() => changes.push(status),
             _ => drop(self.sentinel.take_if(|it| it.process() == child && !status.stopped())),
         });
-        // Once a session is empty, a process of this job may get its id.
-        if !self.earlier_daemons.is_empty() {
-            let found = self.system.descendants(None, &|_| false).into_iter();
-            let sessions = Vec::from_iter(found.filter_map(|it| processes::session_of(Some(it))));
-            self.earlier_daemons.retain(|it| sessions.contains(it));
-        }
         let stop_signal = changes.last().and_then(|status| status.stopping_signal());
         // The sentinel misses a command that suspends only itself.
         if stop_signal.is_some_and(|signal| signals::STOPPING.contains(&signal)) {
@@ -284,7 +275,9 @@ impl Guard<'_> {
             let reports_signal =
                 status.exit_status().is_some_and(|code| signals::ENDING.contains(&(code - 128)));
             let exit = match self.kind {
-                _ if status.signaled() || reports_signal || to_group.is_some() => Exit::EndsJob,
+                Kind::Plain if status.signaled() || reports_signal || to_group.is_some() => {
+                    Exit::EndsJob
+                }
                 Kind::Attempt if interruption.is_some() => Exit::EndsJob,
                 _ if status.exit_status() != Some(0) => Exit::Fails,
                 _ => Exit::Detaches,
@@ -299,25 +292,20 @@ impl Guard<'_> {
         if self.status.is_none() {
             return false;
         }
-        let has_only_daemons = || {
-            let daemons = self.daemons();
-            // `has_leftovers` may have collected the last process of the group.
-            !self.group.is_some_and(processes::has_processes)
-                && (self.spares_daemons() || !daemons.is_empty())
-                && self.members(&daemons).is_empty()
-        };
-        !self.system.has_leftovers(self.group) || has_only_daemons()
+        let has_only_daemons = || self.group.is_none() && self.members(&self.daemons()).is_empty();
+        !self.system.has_leftovers(self.group) || self.spares_daemons() && has_only_daemons()
     }
 
-    /// After a signal or a loss, a daemon looks the same as a worker whose parent has just ended.
+    /// After a signal or a loss, a daemon looks the same as a worker whose parent has just ended. Nor can a worker in a session
+    /// of its own be told from a server, and it must not run beside the next attempt.
     fn spares_daemons(&self) -> bool {
-        self.exit == Some(Exit::Fails)
+        !self.may_repeat && self.exit == Some(Exit::Fails)
     }
 
     /// The sessions that are spared: those that have no parent in the job's own session.
     fn daemons(&self) -> Vec<Pid> {
         if !self.spares_daemons() {
-            return self.earlier_daemons.clone();
+            return Vec::new();
         }
         self.daemons.clone().unwrap_or_else(|| {
             let own = processes::session_of(None);
@@ -381,7 +369,7 @@ impl Guard<'_> {
                 return pass_to(self.group.map(|it| -it.as_raw_pid()), signal);
             }
             Action::TerminateOthers if self.system.finds_all() => {
-                let mut others = self.members(&self.earlier_daemons);
+                let mut others = self.members(&[]);
                 others.retain(|process| Some(*process) != command);
                 processes::signal(&others, None, TERM)
             }

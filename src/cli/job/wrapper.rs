@@ -17,7 +17,8 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::watch;
 
 use super::guard::{self, KILL_PAUSES, Order, Report};
-use super::input::{Input, Rewind, UsedUp};
+use super::input::{Input, UsedUp};
+use super::stop::Deadlines;
 use super::system::{self, System};
 use super::terminal::{Access, Terminal};
 use super::{
@@ -114,10 +115,12 @@ impl Job {
     }
 
     /// Runs the job with `variables` added or removed, and stops it when `state` requires that. On return no process
-    /// of the job runs, except those that outlive a successful command, and the daemons of a failed one.
+    /// of the job runs, except those that outlive a successful command, and the daemons of a failed one unless a caller
+    /// `may_repeat` it.
     pub async fn run(
         &mut self,
         variables: Vec<(String, Option<String>)>,
+        may_repeat: bool,
         state: watch::Receiver<HoldState>,
         signals: &mut Signals,
     ) -> Outcome {
@@ -143,12 +146,13 @@ impl Job {
             is_detached: false,
             interruption: None,
         };
+        let start = |deadlines| Order::Start { variables, deadlines, rewinds, access, may_repeat };
         signals.begin_job();
         self.is_running.send_replace(true);
         let reported = tokio::select! {
             biased;
             reported = progress.follow(reports, &state) => reported,
-            never = send_orders(orders, variables, rewinds, access, policy, state.clone(), signals) => match never {},
+            never = send_orders(orders, start, policy, state.clone(), signals) => match never {},
             () = wait_until(state.clone(), |state| policy.deadlines(state.since, state.ttl).kill_at) => {
                 progress.report_loss(&state);
                 None
@@ -178,7 +182,7 @@ impl Job {
         if progress.is_lost { Outcome::Lost } else { outcome }
     }
 
-    /// Makes sure that a failed attempt has left only daemons, and returns whether the job can run again. The guard
+    /// Makes sure that a failed attempt has left at most daemons, and returns whether the job can run again. The guard
     /// has stopped the rest, unless it took the attempt for a success before it received the order to stop.
     pub async fn clear_failed(&self) -> bool {
         if !self.is_guarded {
@@ -285,16 +289,13 @@ impl Progress {
 /// Starts the job, and then passes renewals, the loss, a transfer and signals to the guard.
 async fn send_orders(
     mut socket: WriteHalf<'_>,
-    variables: Vec<(String, Option<String>)>,
-    rewinds: Vec<Rewind>,
-    access: Access,
+    start: impl FnOnce(Deadlines) -> Order,
     policy: StopPolicy,
     mut state: watch::Receiver<HoldState>,
     signals: &mut Signals,
 ) -> Infallible {
     let deadlines = |state: &HoldState| policy.deadlines(state.since, state.ttl);
-    let mut order =
-        Order::Start { variables, deadlines: deadlines(&state.borrow()), rewinds, access };
+    let mut order = start(deadlines(&state.borrow()));
     state.mark_changed();
     let (mut transfers, mut has_yielded) = (state.clone(), false);
     loop {

@@ -262,12 +262,14 @@ async fn hold(
     let outcome = match &mut job {
         Some(job) => {
             let mut variables = variables::for_job(&place.grant, &wanted.mode);
+            let mut may_repeat = false;
             if let (Mode::Once(plan), Some(started)) = (&wanted.mode, &started) {
                 variables.extend(variables::for_attempt(&plan.id, started.attempt()));
+                may_repeat = plan.has_attempt_after(started.attempt());
             }
             let removed = login::VARIABLES.into_iter().filter(|_| !options.keep_login);
             variables.extend(removed.map(|name| (name.to_owned(), None)));
-            let mut running = pin!(job.run(variables, place.state.clone(), signals));
+            let mut running = pin!(job.run(variables, may_repeat, place.state.clone(), signals));
             match timeout(options.max_time.unwrap_or(Duration::MAX), &mut running).await {
                 Ok(outcome) => outcome,
                 Err(_) => {

@@ -219,7 +219,7 @@ ETCDCTL_USER, ETCDCTL_PASSWORD and HOLDFAST_PASSWORD_FILE are removed, unless yo
 Signals are passed on to the command. Stopping a process means SIGTERM, then SIGKILL after --grace.
   The command succeeds         The lock is released, and processes that it has left continue.
   The command fails            Its other processes get --grace to finish, and are then stopped.
-                               A daemon that has left by setsid continues.
+                               A daemon that has left by setsid continues, unless --once allows another attempt.
   A signal ends the command    All other processes are stopped.
   SIGTERM, --max-time, yield   The command gets SIGTERM, and may stop its own workers. They get SIGTERM
                                when it ends, or shortly before --grace is over. lock --drain delays that.

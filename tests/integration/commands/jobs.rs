@@ -319,51 +319,28 @@ async fn what_a_failed_attempt_leaves_is_gone_before_the_next() {
 }
 
 #[tokio::test]
-async fn the_daemon_of_a_failed_attempt_outlives_the_next_however_that_ends() {
+async fn a_failed_attempt_keeps_its_daemon_only_if_no_other_can_follow() {
     if is_portable() {
         return;
     }
-    let (cluster, at) = member().await;
+    let (_cluster, at) = member().await;
     // Each attempt starts a daemon, which prints the attempt's number once the file $0 is removed.
-    let script = r#"(setsid sh -c 'echo $ETCD_LOCK_KEY $HOLDFAST_ONCE_ATTEMPT
-        while [ -e "$0" ]; do sleep 0.05; done; echo $HOLDFAST_ONCE_ATTEMPT' "$0" &)
-        trap 'exit 3' USR1; trap 'kill -KILL $$' USR2; echo ready; while sleep 0.05; do :; done"#;
-    let ends = async |(name, code, expected): (&str, i32, &[&str])| {
-        let flags = ["--once=1", "--attempts=2", "--retry-pause=1ms", "--ttl=1h", "--grace=1h"];
-        let words = [&["lock", name][..], &flags, &["--", "sh", "-c", script]].concat();
+    let script = r#"echo $(setsid sh -c 'exec >&3
+        while [ -e "$0" ]; do sleep 0.05; done; echo $HOLDFAST_ONCE_ATTEMPT' "$0" &); exit 3"#;
+    let script = format!("exec 3>&1 > /dev/null; {script}");
+    let cases =
+        [("--retry-pause=1ms", Some("3")), ("--attempts=1", Some("1")), ("--attempts=2", None)];
+    for (flag, survivor) in cases {
+        let flags = ["--once=1", "--grace=100ms", flag];
+        let words = [&["lock", &flag[2..]][..], &flags, &["--", "sh", "-c", &script]].concat();
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut running = Running::without_input(holdfast(&at, &words).arg(file.path()));
-        let mut key = String::new();
-        for attempt in [" 1", " 2"] {
-            let lines = [running.line().await.unwrap(), running.line().await.unwrap()];
-            key = lines.iter().find_map(|it| it.strip_suffix(attempt)).unwrap().to_owned();
-            if attempt == " 1" {
-                signal(&running.child, Signal::USR1);
-            }
-        }
-        match name {
-            "fails" => signal(&running.child, Signal::USR1),
-            "crashes" => signal(&running.child, Signal::USR2),
-            "stopped" => signal(&running.child, Signal::TERM),
-            _ => revoke(&cluster.channel(0), &key).await,
-        }
         let ended = tokio::time::timeout(LIMIT, running.child.wait()).await.expect("it ends");
-        assert_eq!(ended.unwrap().code(), Some(code), "{name}");
+        assert_eq!(ended.unwrap().code(), Some(3), "{flag}");
         drop(file);
-        let mut survivors = Vec::new();
-        while let Some(line) = running.line().await {
-            survivors.push(line);
-        }
-        survivors.sort();
-        assert_eq!(survivors, expected, "{name}");
-    };
-    let cases: [(_, _, &[_]); 4] = [
-        ("fails", 3, &["1", "2"]),
-        ("crashes", 137, &["1"]),
-        ("stopped", 143, &["1"]),
-        ("lost", 74, &["1"]),
-    ];
-    join_all(cases.map(ends)).await;
+        assert_eq!(running.line().await.as_deref(), survivor, "{flag}");
+        assert_eq!(running.line().await, None, "{flag}");
+    }
 }
 
 #[tokio::test]
