@@ -89,6 +89,8 @@ fn a_value_is_that_of_systemd_and_compose_or_they_disagree() {
         match parse(&line) {
             Ok(read) if read.len() == 1 => accepted.push((name, line)),
             Ok(_) => {}
+            // Both would put a comment after a tab into the value.
+            Err(_) if line.contains("\t#") => {}
             Err(_) => refused.push(line),
         }
     }

@@ -111,8 +111,8 @@ fn unquoted(text: &str, is_for_shell: bool) -> Result<Read<'_>, Problem> {
     let value = match value.split_once(" #") {
         Some((value, _)) if is_for_shell => value.trim_end_matches(BLANKS),
         Some(_) => return Err(Problem::Comment),
-        // Only a shell sees a comment here.
-        None if is_for_shell && (line.contains(" #") || line.contains("\t#")) => {
+        // Only a shell sees a comment here, but a tab before it is hardly meant as part of a value.
+        None if is_for_shell && line.contains(" #") || line.contains("\t#") => {
             return Err(Problem::Comment);
         }
         None => value,
@@ -232,6 +232,7 @@ mod tests {
             (r#"A="CORP\nadine""#, Backslash),
             ("A=b\\\nc", Backslash),
             ("A=b # comment", Comment),
+            ("A=b\t# comment", Comment),
             ("A='b' # comment", Comment),
             ("export A= # comment", Comment),
             ("A=b\u{a0}", Space),
