@@ -62,6 +62,7 @@ async fn a_watch_reports_each_change_when_it_happens() {
     let mut kv = KvClient::new(cluster[0].connect().await);
     let body = json!({ "create_request": { "key": "aw==" } });
     let mut watch = begin(&cluster[0], "/v3/watch", "", &body).await;
+    assert!(watch.head.contains("x-accel-buffering: no"), "nginx would hold the lines back");
     assert_eq!(watch.line().await["result"]["created"], true);
     for value in ["1", "2"] {
         let put = PutRequest { key: "k".into(), value: value.into(), ..Default::default() };

@@ -73,10 +73,12 @@ pub async fn stream(
     kind: &'static Message,
 ) -> Response {
     let Some(first) = messages.next().await else { return Response::new(Body::empty()) };
-    let (code, headers) = match &first {
+    let (code, mut headers) = match &first {
         Ok(_) => (StatusCode::OK, metadata(headers)),
         Err(status) => (http_status(status), json_header()),
     };
+    // nginx would otherwise hold the lines back until its buffer is full.
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     let first = line(kind, first).await;
     let rest = stream::unfold(messages, move |mut messages| async move {
         Some((line(kind, messages.next().await?).await, messages))
