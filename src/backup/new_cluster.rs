@@ -23,7 +23,7 @@ use holdfast_state_machine::{RestoreRebase, TokenDigits};
 /// The longest default TTL of any client.
 pub const USUAL_PAUSE: Duration = Duration::from_secs(60);
 /// A pause stops all locks and jobs, and nothing ends it early. So only the operator can choose a longer one.
-const MAX_DERIVED_PAUSE: Duration = Duration::from_secs(600);
+pub const MAX_DERIVED_PAUSE: Duration = Duration::from_secs(600);
 
 /// How a restore chooses the first revision of the new cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,8 @@ pub const WRITE: &str = "holdfast-write";
 pub const WRITE_FINAL: &str = "holdfast-write-final";
 
 /// Long enough that renewals cost little even beside rare writes. A client that crashes leaves its receipts for this long.
-const WRITER_TTL_SECONDS: i64 = 600;
+/// The pause after a restore covers every lease of up to ten minutes, and a writer must not lengthen it.
+const WRITER_TTL_SECONDS: i64 = 900;
 
 /// The number in the metadata of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,6 +6,7 @@ use tonic::{Code, Request, Status};
 
 use super::auth::{FLAGS, by, guard};
 use super::*;
+use holdfast_backup::new_cluster::MAX_DERIVED_PAUSE;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{
@@ -69,6 +70,15 @@ async fn every_member_answers_a_repetition_as_the_first_attempt_was_answered() {
     }
     let late = kv.put(numbered("", lease, 1, put("once"))).await;
     assert_eq!(refusal(late), (Some(Reason::WriteForgotten), false));
+}
+
+#[tokio::test]
+async fn a_writer_does_not_lengthen_the_pause_after_a_restore() {
+    let members = cluster(1, &[]).await;
+    latest(&members[0]).await;
+    let mut keys = KeysClient::new(members[0].connect().await);
+    let writer = keys.open_writer(OpenWriterRequest { lease: 0 }).await.unwrap().into_inner();
+    assert!(writer.ttl_seconds.unsigned_abs() > MAX_DERIVED_PAUSE.as_secs(), "{writer:?}");
 }
 
 #[tokio::test]
