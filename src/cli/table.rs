@@ -10,24 +10,37 @@ const MAX_CELL_CHARS: usize = 100;
 /// Formats a table with aligned columns. Each row must have as many cells as `header`. Cells may have any text:
 /// they are shortened and made printable.
 pub fn aligned(header: &[&str], rows: Vec<Vec<String>>) -> String {
-    let header: Vec<String> = header.iter().map(|&title| title.to_owned()).collect();
-    let columns = header.len();
-    let cell = |(column, text): (usize, &String)| {
-        let max_chars = if column + 1 == columns { MAX_SHOWN_CHARS } else { MAX_CELL_CHARS };
-        printable(&shortened(text, max_chars))
-    };
-    let rows = std::iter::once(header).chain(rows);
-    let rows: Vec<Vec<String>> =
-        rows.map(|row| row.iter().enumerate().map(cell).collect()).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].width()).max();
-    let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0)).collect();
-    let line = |row: &Vec<String>| {
-        let padded =
-            |(cell, width): (&String, &usize)| cell.clone() + &" ".repeat(width - cell.width() + 2);
-        let cells = row.iter().zip(&widths).map(padded);
-        format!("{}\n", cells.collect::<String>().trim_end())
-    };
-    rows.iter().map(line).collect()
+    let header = header.iter().map(|&title| title.to_owned()).collect();
+    let mut rows: Vec<Vec<String>> = std::iter::once(header).chain(rows).collect();
+    let mut widths = vec![0; rows[0].len()];
+    let last = widths.len().saturating_sub(1);
+    for (column, cell) in rows.iter_mut().flat_map(|row| row.iter_mut().enumerate()) {
+        let max_chars = if column == last { MAX_SHOWN_CHARS } else { MAX_CELL_CHARS };
+        if cell.len() > max_chars || !is_plain(cell) {
+            *cell = printable(&shortened(cell, max_chars));
+        }
+        widths[column] = widths[column].max(width(cell));
+    }
+    let mut text = String::new();
+    for row in &rows {
+        let start = text.len();
+        for (cell, column_width) in row.iter().zip(&widths) {
+            text += cell;
+            text.extend(std::iter::repeat_n(' ', column_width - width(cell) + 2));
+        }
+        text.truncate(start + text[start..].trim_end().len());
+        text.push('\n');
+    }
+    text
+}
+
+/// Nearly all cells of a long listing are, and need neither a copy nor Unicode's tables.
+fn is_plain(cell: &str) -> bool {
+    cell.bytes().all(|byte| matches!(byte, b' '..=b'~'))
+}
+
+fn width(cell: &str) -> usize {
+    if is_plain(cell) { cell.len() } else { cell.width() }
 }
 
 #[cfg(test)]

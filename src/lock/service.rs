@@ -323,7 +323,8 @@ impl Locks for LocksService {
             Ok(0) | Err(_) => LIST_DEFAULT,
             Ok(limit) => limit.min(LIST_MAX),
         };
-        let list = locks::list(node, request.prefix, after, limit).await;
+        let kind = request.only_elections.then_some(RequestKind::Election);
+        let list = locks::list(node, request.prefix, after, kind, limit).await;
         let list = list.map_err(status::holdfast_status)?;
         check_auth_unchanged(node, &caller)?;
         let places: usize = list.locks.iter().map(|lock| lock.queue.len()).sum();

@@ -338,7 +338,7 @@ async fn release(
 
 async fn list_elections(prefix: String, common: &CommonOptions) -> Result<(), LocksError> {
     let mut endpoints = common.cluster.open()?;
-    let (mut pages, mut table) = (Pages::new(prefix), PagedTable::default());
+    let (mut pages, mut table) = (Pages::of_elections(prefix), PagedTable::default());
     while let Some(mut locks) = pages.next(&mut endpoints).await? {
         let leads = |it: &Place| !table::is_shared(it) && table::kind(it) == Kind::Election;
         locks.retain(|lock| lock.holder.as_ref().is_some_and(leads));

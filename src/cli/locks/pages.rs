@@ -22,13 +22,19 @@ pub struct Pages {
     after: Bytes,
     /// The prefix, until the first page has shown whether the user may read all of it.
     unchecked: Option<Bytes>,
+    only_elections: bool,
 }
 
 impl Pages {
     pub fn new(prefix: String) -> Pages {
         let prefix = Bytes::from(prefix);
         let parts = [Part::Prefix(prefix.clone())].into();
-        Pages { parts, after: Bytes::new(), unchecked: Some(prefix) }
+        Pages { parts, after: Bytes::new(), unchecked: Some(prefix), only_elections: false }
+    }
+
+    /// Lets the member omit other locks. The pages may still have some.
+    pub fn of_elections(prefix: String) -> Pages {
+        Pages { only_elections: true, ..Pages::new(prefix) }
     }
 
     pub fn is_complete(&self) -> bool {
@@ -68,7 +74,8 @@ impl Pages {
                 }
                 Part::Prefix(prefix) => {
                     let (limit, after) = (LOCKS_PER_PAGE as i64, self.after.clone());
-                    let request = ListRequest { prefix, limit, after };
+                    let request =
+                        ListRequest { prefix, limit, after, only_elections: self.only_elections };
                     let page: ListResponse =
                         endpoints.call("/holdfast.v1.Locks/List", request).await?;
                     locks.extend(page.locks);

@@ -6,7 +6,7 @@ use holdfast_base::types::Timestamp;
 use holdfast_mvcc::Record;
 use holdfast_node::{LockQuery, Node, QueueFront, QueuePosition};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{ForcedRelease, QueueKey, names_lease, names_request};
+use holdfast_state_machine::{ForcedRelease, QueueKey, RequestKind, names_lease, names_request};
 
 /// The maximum number of waiters to return for one lock.
 pub const MAX_WAITERS_SHOWN: usize = 1_000;
@@ -68,16 +68,18 @@ pub struct LockList {
     pub revision: i64,
 }
 
-/// Locks whose names begin with `prefix` and come after `after`, at most `max_locks`.
+/// Locks whose names begin with `prefix` and come after `after`, at most `max_locks`. For `kind` see [`LockQuery`].
 pub async fn list(
     node: &Node,
     prefix: Bytes,
     after: Option<Bytes>,
+    kind: Option<RequestKind>,
     max_locks: usize,
 ) -> Result<LockList, Failure> {
     let read_at = node.reader.read_time().await?;
     let (max_queues, max_keys) = (MAX_QUEUES_SCANNED, 1 + MAX_WAITERS_LISTED);
-    let page = node.lock_page(LockQuery { prefix, after, max_locks, max_queues, max_keys }).await;
+    let page =
+        node.lock_page(LockQuery { prefix, after, kind, max_locks, max_queues, max_keys }).await;
     let now = read_at.max(node.cluster_time());
     let state = |(name, front)| LockState { now, ..LockState::new(name, front) };
     let locks = page.locks.into_iter().map(state).collect();

@@ -133,6 +133,7 @@ impl LockWatch {
             Scope::Name(name) | Scope::Holders(name) => vec![name.clone()],
             Scope::Prefix(prefix) => {
                 let query = LockQuery {
+                    kind: None,
                     prefix: prefix.clone(),
                     after: None,
                     max_locks: MAX_WATCHED_LOCKS,

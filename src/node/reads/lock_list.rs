@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::queries::QueueFront;
 use crate::Node;
 use holdfast_base::sync::locked;
-use holdfast_state_machine::{Effect, Machine, Outcome, Reply, queue_name};
+use holdfast_state_machine::{Effect, Machine, Outcome, Reply, RequestKind, queue_name};
 
 /// The maximum of new locks that one step reads, and of queues that it visits to find them.
 const LOCKS_PER_STEP: usize = 128;
@@ -26,6 +26,8 @@ pub struct LockQuery {
     pub prefix: Bytes,
     /// The page begins after this name.
     pub after: Option<Bytes>,
+    /// If set, only locks whose first place is of this kind.
+    pub kind: Option<RequestKind>,
     /// At least one.
     pub max_locks: usize,
     /// How many queues are visited at most. Keys of applications can look like queues.
@@ -153,12 +155,18 @@ impl Scan {
         let Scan { query, page, queues_left, changed } = self;
         let max_locks = LOCKS_PER_STEP.min(query.max_locks - page.locks.len());
         let max_queues = QUEUES_PER_STEP.min(*queues_left);
-        let (found, next) =
-            machine.queue_names(&query.prefix, page.next.as_deref(), max_locks, max_queues);
+        let (found, next) = machine.queue_names_of(
+            query.kind,
+            &query.prefix,
+            page.next.as_deref(),
+            max_locks,
+            max_queues,
+        );
         *queues_left -= max_queues;
         page.next = next;
-        let (still_locks, released): (Vec<_>, Vec<_>) =
-            std::mem::take(changed).into_iter().partition(|name| machine.is_lock(name));
+        let (still_locks, released): (Vec<_>, Vec<_>) = std::mem::take(changed)
+            .into_iter()
+            .partition(|name| machine.is_lock_of(query.kind, name));
         for name in released {
             page.locks.remove(&name);
         }
@@ -221,6 +229,7 @@ mod tests {
             let after = random.pick(&[None, Some("a"), Some("b13")]).map(Bytes::from);
             let max_locks = random.pick(&[130, 160, 1_000]);
             let mut scan = Scan::new(LockQuery {
+                kind: None,
                 prefix: "b".into(),
                 after: after.clone(),
                 max_locks,

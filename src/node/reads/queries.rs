@@ -27,7 +27,7 @@ pub struct QueueFront {
 impl QueueFront {
     pub(super) fn read(machine: &Machine, name: &[u8], limit: usize) -> QueueFront {
         let (keys, length) = machine.queue(name, limit);
-        QueueFront { keys, length, turns: machine.turns_taken(name), now: machine.now() }
+        QueueFront { keys, length, turns: machine.turns_among(name, length), now: machine.now() }
     }
 }
 

@@ -4,6 +4,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
+use super::holders::Holders;
+use super::queue::Queue;
 use super::{ForcedRelease, PackedPlace, PlaceChange, PlaceInfo, RequestKind, Share, queue_name};
 use crate::Machine;
 use holdfast_base::types::LeaseId;
@@ -80,13 +82,17 @@ impl Machine {
 
     /// The first `limit` keys of the queue `name`, in order, and the length of the queue.
     pub fn queue(&self, name: &[u8], limit: usize) -> (Vec<QueueKey>, usize) {
-        let keys = self.queues.places(name).take(limit).map(|(_, key)| self.queue_key(name, key));
-        (keys.collect(), self.queues.length(name))
+        let Some(queue) = self.queues.get(name) else { return (Vec::new(), 0) };
+        let holders = self.holders(name);
+        let keys = queue.iter().take(limit).map(|(_, key)| self.queue_key(&holders, key));
+        (keys.collect(), queue.len())
     }
 
     /// The place with this create revision in the queue `name`.
     pub fn place_at(&self, name: &[u8], create_revision: i64) -> Option<QueueKey> {
-        self.queues.at(name, create_revision).map(|(_, key)| self.queue_key(name, key))
+        self.queues
+            .at(name, create_revision)
+            .map(|(_, key)| self.queue_key(&self.holders(name), key))
     }
 
     /// The names that the request of the place `key` still waits for, in order. Empty unless that is a place of a session.
@@ -100,10 +106,10 @@ impl Machine {
         names
     }
 
-    fn queue_key(&self, name: &[u8], key: &[u8]) -> QueueKey {
+    fn queue_key(&self, holders: &Holders<'_>, key: &[u8]) -> QueueKey {
         let record = self.keys.get(key).expect("a queued key exists");
         let lease = self.leases.get(record.lease());
-        let holds = self.holders(name).holds(&record);
+        let holds = holders.holds(&record);
         QueueKey {
             attached: self.places.is_attached(&record),
             holds,
@@ -116,8 +122,12 @@ impl Machine {
 
     /// How many places of the queue `name` have their turn, and the sum of their weights.
     pub fn turns_taken(&self, name: &[u8]) -> (usize, u64) {
-        let prefix = self.places.shares.prefix(name);
-        let first = self.queues.length(name).min(1);
+        self.turns_among(name, self.queues.length(name))
+    }
+
+    /// The same without a lookup, if the caller has the `length` of the queue.
+    pub fn turns_among(&self, name: &[u8], length: usize) -> (usize, u64) {
+        let (prefix, first) = (self.places.shares.prefix(name), length.min(1));
         (first.max(prefix.count as usize), prefix.weight.max(first as u64))
     }
 
@@ -142,6 +152,18 @@ impl Machine {
         limit: usize,
         max_checked: usize,
     ) -> (Vec<Bytes>, Option<Bytes>) {
+        self.queue_names_of(None, prefix, after, limit, max_checked)
+    }
+
+    /// As [`Machine::queue_names`], and with a `kind` only those whose first place has it.
+    pub fn queue_names_of(
+        &self,
+        kind: Option<RequestKind>,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        limit: usize,
+        max_checked: usize,
+    ) -> (Vec<Bytes>, Option<Bytes>) {
         let start = match after {
             Some(after) if after >= prefix => Bound::Excluded(after),
             _ => Bound::Included(prefix),
@@ -150,11 +172,11 @@ impl Machine {
         let mut last = None;
         let queues =
             self.queues.starting_at(start).take_while(|(name, _)| name.starts_with(prefix));
-        for (checked, (name, _)) in queues.enumerate() {
+        for (checked, (name, queue)) in queues.enumerate() {
             if checked == max_checked || names.len() == limit {
                 return (names, last.map(Bytes::copy_from_slice));
             }
-            if self.is_lock(name) {
+            if self.is_listed(kind, queue) {
                 names.push(Bytes::copy_from_slice(name));
             }
             last = Some(name);
@@ -173,18 +195,28 @@ impl Machine {
             let shared = if length > 1 { self.places.shares.prefix(name).count } else { 0 };
             let turns = shared.max(1) as usize;
             let first_waiter = queue.nth(turns).map(|(create_revision, _)| *create_revision);
-            let is_lock = self.places.has_registrations || self.is_lock(name);
+            let is_lock = self.is_listed(None, queue);
             (name, is_lock.then_some(QueueSize { length, turns, first_waiter }))
         })
     }
 
-    /// In cluster version 0, a queue without an attached key may consist of keys of an application that only look like places.
     pub fn is_lock(&self, name: &[u8]) -> bool {
-        if self.places.has_registrations {
-            return self.queues.length(name) > 0;
-        }
-        let mut keys = self.queues.places(name).take(KEYS_CHECKED);
-        keys.any(|(_, key)| self.keys.get(key).is_some_and(|it| self.places.is_attached(&it)))
+        self.is_lock_of(None, name)
+    }
+
+    /// Whether [`Machine::queue_names_of`] would list `name`.
+    pub fn is_lock_of(&self, kind: Option<RequestKind>, name: &[u8]) -> bool {
+        self.queues.get(name).is_some_and(|queue| self.is_listed(kind, queue))
+    }
+
+    /// In cluster version 0, a queue without an attached key may consist of keys of an application that only look like places.
+    fn is_listed(&self, kind: Option<RequestKind>, queue: &Queue) -> bool {
+        let is_attached =
+            |key: &[u8]| self.keys.get(key).is_some_and(|it| self.places.is_attached(&it));
+        let has_kind = |kind| queue.nth(0).is_some_and(|(_, key)| self.kind_of(key) == kind);
+        kind.is_none_or(has_kind)
+            && (self.places.has_registrations
+                || queue.iter().take(KEYS_CHECKED).any(|(_, key)| is_attached(key)))
     }
 
     /// The recorded releases by clients other than the holder, newest first.

@@ -89,6 +89,10 @@ impl Queues {
         Some((Name::of(&first.1)?, first.clone()))
     }
 
+    pub(super) fn get(&self, name: &[u8]) -> Option<&Queue> {
+        self.by_name.get(name)
+    }
+
     /// All places of the queue, in order.
     pub fn places(&self, name: &[u8]) -> impl Iterator<Item = &Place> {
         self.by_name.get(name).into_iter().flat_map(Queue::iter)

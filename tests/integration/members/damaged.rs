@@ -99,7 +99,7 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
         to("/holdfast.v1.Locks/Check", own::CheckRequest { name: name(), token: 2 }),
         to(
             "/holdfast.v1.Locks/List",
-            own::ListRequest { prefix: name(), limit: 5, after: value() },
+            own::ListRequest { prefix: name(), limit: 5, after: value(), only_elections: true },
         ),
         to("/holdfast.v1.Locks/Get", own::GetRequest { name: name() }),
         to(

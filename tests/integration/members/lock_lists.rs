@@ -86,6 +86,24 @@ async fn enqueue(channel: &Channel, name: &str, lease: i64, value: &str) {
 }
 
 #[tokio::test]
+async fn a_list_of_elections_finds_them_among_many_locks() {
+    let cluster = cluster(1, &["--max-txn-ops=1000"]).await;
+    latest(&cluster[0]).await;
+    let channel = &cluster[0].connect().await;
+    let grant = LeaseGrantRequest { ttl: 600, id: LEASE };
+    LeaseClient::new(channel.clone()).lease_grant(grant).await.unwrap();
+    write(channel, (0..LOCKS).map(lock)).await;
+    let names = ["a", "l0450x", "z"];
+    for name in names {
+        enqueue(channel, name, LEASE, "host").await;
+    }
+    let list = ListRequest { only_elections: true, ..Default::default() };
+    let page = LocksClient::new(channel.clone()).list(list).await.unwrap().into_inner();
+    assert_eq!(Vec::from_iter(page.locks.into_iter().map(|lock| lock.name)), names);
+    assert!(page.next.is_empty());
+}
+
+#[tokio::test]
 async fn long_names_and_values_are_listed_within_the_default_limit_of_a_client() {
     let cluster = cluster(1, &[]).await;
     latest(&cluster[0]).await;

@@ -220,6 +220,7 @@ async fn recipes_and_etcds_service_share_queues_with_this_service_and_are_listed
         kv.put(PutRequest { key: key.into(), ..Default::default() }).await.unwrap();
     }
     let list = |prefix: &'static str, limit, after: bytes::Bytes| ListRequest {
+        only_elections: false,
         prefix: prefix.into(),
         limit,
         after,

@@ -185,7 +185,8 @@ async fn page_with_users(
     findings: &mut Findings,
 ) -> Result<Option<Vec<Queued>>> {
     let Some(after) = cursor.take() else { return Ok(None) };
-    let request = ListRequest { prefix: Bytes::new(), limit: PAGE_LOCKS, after };
+    let request =
+        ListRequest { prefix: Bytes::new(), limit: PAGE_LOCKS, after, only_elections: false };
     let page: ListResponse = match caller.read("/holdfast.v1.Locks/List", request).await {
         Err(error) if error.is(Cause::Unimplemented) => {
             let mut all = Findings::default();
