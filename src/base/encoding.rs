@@ -59,7 +59,7 @@ pub fn append(value: &impl Serialize, bytes: &mut Vec<u8>) {
     append_as(FORMAT, value, bytes);
 }
 
-fn append_as(format: u8, value: &impl Serialize, bytes: &mut Vec<u8>) {
+pub fn append_as(format: u8, value: &impl Serialize, bytes: &mut Vec<u8>) {
     bytes.push(format);
     bincode::serde::encode_into_std_write(value, bytes, config())
         .expect("encoding these types into memory cannot fail");

@@ -63,6 +63,7 @@ pub(super) fn signal(node: &Node, path: &str) -> Option<watch::Receiver<bool>> {
 pub(super) async fn until_dismissed(
     mut dismissal: watch::Receiver<bool>,
     answer: Answer,
+    is_stream: bool,
 ) -> Result<Response<Body>, Infallible> {
     let response = tokio::select! {
         biased;
@@ -71,6 +72,10 @@ pub(super) async fn until_dismissed(
             return Ok(status::out_of_service(Reason::OutcomeUnknown).into_http());
         }
     };
+    // Any other response is complete by now.
+    if !is_stream {
+        return Ok(response);
+    }
     Ok(response.map(|body| Body::new(DismissedBody { body, dismissal, dismissed: None })))
 }
 
@@ -78,7 +83,7 @@ pub(super) async fn until_dismissed(
 struct DismissedBody {
     body: Body,
     dismissal: watch::Receiver<bool>,
-    /// Created by the first wait, so that only streams pay for it.
+    /// Created by the first wait.
     dismissed: Option<Stopping>,
 }
 

@@ -183,14 +183,16 @@ where
         leader_loss: Option<LeaderLoss>,
     ) -> GateFuture {
         let path = request.uri().path_and_query().cloned();
-        let future = match self
-            .node
-            .as_ref()
-            .and_then(|node| dismissal::signal(node, request.uri().path()))
-        {
-            Some(signal) => dismissal::until_dismissed(signal, self.service.call(request)).boxed(),
-            None => self.service.call(request),
-        };
+        let future =
+            match self.node.as_ref().and_then(|node| dismissal::signal(node, request.uri().path()))
+            {
+                Some(signal) => {
+                    let is_stream = call.as_ref().is_none_or(|call| call.rpc_kind().is_stream());
+                    dismissal::until_dismissed(signal, self.service.call(request), is_stream)
+                        .boxed()
+                }
+                None => self.service.call(request),
+            };
         GateFuture::Running { future, service: S::NAME, path, call, leader_loss }
     }
 }

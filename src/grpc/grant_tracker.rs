@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_base::sync::locked;
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::time::Instant;
 
 /// The header that carries the mark of a response.
@@ -98,7 +98,7 @@ impl GrantTracker {
         let mut value = value.expect("digits are a valid header");
         // HPACK never indexes a sensitive header, so the filter always sees it as a literal.
         value.set_sensitive(true);
-        headers.insert(MARK_HEADER, value);
+        headers.insert(const { HeaderName::from_static(MARK_HEADER) }, value);
     }
 
     /// Enables marks. Called by the filter, which must see the connection from its first byte.

@@ -194,14 +194,17 @@ impl Inner {
             children: self.children.split_off(at),
             separators: self.separators.split_off(at),
         };
-        (self.separators.remove(at - 1), inner)
+        let separator = self.separators.get(at - 1);
+        self.separators.remove(at - 1);
+        (separator, inner)
     }
 
     /// Merges child `at`, which underflows, with a neighbour, and splits the result in the middle if it is
     /// too large.
     fn rebalance(&mut self, at: usize) {
         let left = at.saturating_sub(1);
-        let separator = self.separators.remove(left);
+        let separator = self.separators.get(left);
+        self.separators.remove(left);
         let right = self.children.remove(left + 1);
         let child = &mut self.children[left];
         child.keys += right.keys;

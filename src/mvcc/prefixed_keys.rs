@@ -92,9 +92,7 @@ impl PrefixedKeys {
         self.ends[at..].iter_mut().for_each(|end| *end += offset(suffix.len()));
     }
 
-    /// Removes the key at `at` and returns it.
-    pub(super) fn remove(&mut self, at: usize) -> Vec<u8> {
-        let key = self.get(at);
+    pub(super) fn remove(&mut self, at: usize) {
         let (start, end) = (self.start(at), self.ends[at]);
         self.bytes.drain(start..end as usize);
         self.ends.remove(at);
@@ -102,7 +100,6 @@ impl PrefixedKeys {
         if self.len() == 0 {
             *self = PrefixedKeys::default();
         }
-        key
     }
 
     pub(super) fn shrink(&mut self) {
@@ -208,11 +205,11 @@ mod tests {
         assert_eq!((keys.prefix(), right.prefix()), (&b"users/an"[..], &b"users/berta"[..]));
         keys.append(&right);
         assert_eq!(all_keys(&keys), ["users/anna", "users/anton", "users/berta"]);
-        assert_eq!(keys.remove(1), b"users/anton");
-        assert_eq!(
-            (keys.remove(0), keys.remove(0)),
-            (b"users/anna".to_vec(), b"users/berta".to_vec())
-        );
+        keys.remove(1);
+        assert_eq!(all_keys(&keys), ["users/anna", "users/berta"]);
+        keys.remove(0);
+        assert_eq!(all_keys(&keys), ["users/berta"]);
+        keys.remove(0);
         assert_eq!((keys.len(), keys.bytes()), (0, 0));
     }
 

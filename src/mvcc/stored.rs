@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Record, RecordParts};
-use holdfast_base::encoding::{decode, decode_as, encode, encode_as};
+use holdfast_base::encoding::{append, append_as, decode, decode_as};
 use holdfast_base::types::{LeaseId, Revision};
 use holdfast_sled_store::RECORD_PREFIX;
 pub use holdfast_sled_store::record_key;
@@ -29,9 +29,16 @@ pub fn record_revision(key: &[u8]) -> Option<Revision> {
 }
 
 pub fn encode_record(record: &Record) -> Vec<u8> {
+    // The format, two lengths and three numbers, of at most nine bytes each.
+    let mut bytes = Vec::with_capacity(record.key().len() + record.value().len() + 46);
+    append_record(record, &mut bytes);
+    bytes
+}
+
+pub fn append_record(record: &Record, bytes: &mut Vec<u8>) {
     if let Some(role) = record.former_role() {
         let key = serde_bytes::Bytes::new(record.key());
-        return encode_as(FORMAT_WITH_ROLE, &(key, role), key.len() + 20);
+        return append_as(FORMAT_WITH_ROLE, &(key, role), bytes);
     }
     let stored = StoredRecord {
         key: record.key(),
@@ -40,8 +47,7 @@ pub fn encode_record(record: &Record) -> Vec<u8> {
         version: record.version(),
         lease: record.lease(),
     };
-    // Two lengths and three numbers, at most nine bytes each.
-    encode(&stored, record.key().len() + record.value().len() + 45)
+    append(&stored, bytes);
 }
 
 pub fn decode_record(revision: Revision, bytes: &[u8]) -> Result<Record, String> {

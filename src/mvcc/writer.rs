@@ -7,7 +7,7 @@ use super::{
     RecordParts, RevisionError, SharedKey, Snapshot, Space, stored,
 };
 use holdfast_base::types::{KeyRange, LeaseId, Revision};
-use holdfast_sled_store::Batch;
+use holdfast_sled_store::{FlatBatch, Kind};
 
 /// An entry encodes tombstones of this size at once, which is faster while they are in the processor's cache.
 pub const MAX_ENCODED_BYTES: u64 = 64 << 10;
@@ -18,7 +18,7 @@ pub struct Writer<'a> {
     history: &'a History,
     keys: &'a mut CurrentKeys,
     space: &'a mut Space,
-    batch: &'a mut Batch,
+    batch: &'a mut FlatBatch,
     base_revision: i64,
     events: Vec<Event>,
     /// Whether a key was created or deleted.
@@ -34,7 +34,7 @@ impl<'a> Writer<'a> {
         history: &'a History,
         keys: &'a mut CurrentKeys,
         space: &'a mut Space,
-        batch: &'a mut Batch,
+        batch: &'a mut FlatBatch,
     ) -> Writer<'a> {
         let base_revision = history.published();
         Writer {
@@ -50,7 +50,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    pub fn batch(&mut self) -> &mut Batch {
+    pub fn batch(&mut self) -> &mut FlatBatch {
         self.batch
     }
 
@@ -183,8 +183,8 @@ impl<'a> Writer<'a> {
     fn add(&mut self, record: Record, prev: Option<Record>) -> Record {
         // Records are stored in order, so the puts after a deferred tombstone are deferred too.
         if self.tombstone_bytes <= MAX_ENCODED_BYTES || self.keys.deferred.is_none() {
-            self.batch
-                .put(stored::record_key(record.mod_revision()), stored::encode_record(&record));
+            let key = stored::record_key(record.mod_revision());
+            self.batch.add(Kind::Put, &[&key], |bytes| stored::append_record(&record, bytes));
             self.encoded += 1;
         }
         let obsolete_bytes = match &prev {

@@ -2,6 +2,8 @@
 
 mod pause;
 
+use std::borrow::Borrow;
+use std::pin::pin;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -42,12 +44,12 @@ impl Proposer {
     pub async fn propose(
         &self,
         principal: Option<Principal>,
-        command: Command,
+        command: impl Borrow<Command>,
     ) -> Result<Applied, Failure> {
         if *self.replica.stopping.borrow() {
             return Err(Failure::Stopping);
         }
-        let answer = self.replica.with_timeout(self.call(principal, command)).await;
+        let answer = self.replica.with_timeout(pin!(self.call(principal, command.borrow()))).await;
         let answer = answer.inspect_err(|_| self.replica.meters().proposals_failed.increment())?;
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
@@ -57,9 +59,9 @@ impl Proposer {
     pub async fn propose_untimed(
         &self,
         principal: Option<Principal>,
-        command: Command,
+        command: impl Borrow<Command>,
     ) -> Result<Applied, Failure> {
-        let answer = self.call(principal, command).await?;
+        let answer = self.call(principal, command.borrow()).await?;
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
 
@@ -86,7 +88,8 @@ impl Proposer {
             return Err(self.disk_refusal());
         }
         let permit = self.admit(principal.as_ref(), &command, cost, true).await?.0;
-        let (id, payload) = self.router.encode(principal, command, self.router.time_in(term)?)?;
+        let (id, payload) = self.router.encode(principal, &command, self.router.time_in(term)?)?;
+        drop(command);
         let append = async move |router: &Router| {
             let mut call = router.append_in_term(term, id, payload, permit)?;
             drop(turn);
@@ -195,9 +198,9 @@ impl Proposer {
     async fn call(
         &self,
         principal: Option<Principal>,
-        command: Command,
+        command: &Command,
     ) -> Result<Answer, Failure> {
-        if self.is_paused_for(&command) {
+        if self.is_paused_for(command) {
             // Boxed, so that the future of every write stays small.
             return Box::pin(self.submit_in_pause(principal, command)).await;
         }
@@ -207,25 +210,26 @@ impl Proposer {
     async fn submit_in_pause(
         &self,
         principal: Option<Principal>,
-        command: Command,
+        command: &Command,
     ) -> Result<Answer, Failure> {
-        let guards = match self.hold_back(principal.as_ref(), &command).await? {
+        let guards = match self.hold_back(principal.as_ref(), command).await? {
             HeldBack::Behind(guards) => guards,
             HeldBack::Busy { revision } => {
                 return Ok(Answer { revision, reply: Ok(Reply::Busy), further: Vec::new() });
             }
         };
         let (permit, router) =
-            (self.permit(principal.as_ref(), &command).await?, self.router.clone());
-        self.behind(guards, async move { router.submit(principal, command, permit).await }).await
+            (self.permit(principal.as_ref(), command).await?, self.router.clone());
+        let command = command.clone();
+        self.behind(guards, async move { router.submit(principal, &command, permit).await }).await
     }
 
     async fn submit(
         &self,
         principal: Option<Principal>,
-        command: Command,
+        command: &Command,
     ) -> Result<Answer, Failure> {
-        let permit = self.permit(principal.as_ref(), &command).await?;
+        let permit = self.permit(principal.as_ref(), command).await?;
         self.router.submit(principal, command, permit).await
     }
 

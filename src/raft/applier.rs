@@ -4,7 +4,7 @@
 //! the engine always holds a state that this member actually passed through. Building a snapshot only flushes
 //! the engine; the log up to that index can then be purged.
 //!
-//! After a session has entered or left, a batch stays open, so that most places end before they are stored. If the member
+//! After a client has joined or left a queue, a batch stays open, so that most places end before they are stored. If the member
 //! stops meanwhile, its next start applies those entries again. No timer is needed: while a lease exists,
 //! the leader appends an entry each second.
 //!
@@ -123,7 +123,7 @@ pub struct Applier {
     writer: Arc<StateWriter>,
     home: Arc<StateDir>,
     state: RaftState,
-    /// The changes that precede those of the present batch.
+    /// The changes that the state writer has yet to receive.
     unsent: FlatBatch,
     /// Whether the last entry lets them wait, and they have not been sent since.
     stays_open: bool,
@@ -183,11 +183,11 @@ impl Applier {
         }
     }
 
-    /// Applies one log entry, and adds the changes to `batch`. Returns its work.
-    async fn apply_one(&mut self, entry: &LogEntry, batch: &mut Batch) -> Result<usize, Fault> {
+    /// Applies one log entry, and adds the changes to the unsent ones. Returns its work.
+    async fn apply_one(&mut self, entry: &LogEntry) -> Result<usize, Fault> {
         let commands = decode(entry)?;
         if !self.is_long(&commands) {
-            return self.apply_commands(entry, &commands, batch);
+            return self.apply_commands(entry, &commands);
         }
         // The commit index may be kept back on its way, and then passes the remaining tasks.
         for pause in [&COMMIT_PAUSES[..], &[commit_delay::MAX_DELAY], &COMMIT_PAUSES].concat() {
@@ -197,7 +197,7 @@ impl Applier {
         self.timing.meters.apply_times.record_long_entry(began_at, None);
         // After a start, the allocator still has the memory that loading the state has freed.
         return_unused_memory();
-        let work = self.apply_commands(entry, &commands, batch);
+        let work = self.apply_commands(entry, &commands);
         self.timing
             .meters
             .apply_times
@@ -214,7 +214,6 @@ impl Applier {
         &mut self,
         entry: &LogEntry,
         commands: &[CommandEntry],
-        batch: &mut Batch,
     ) -> Result<usize, Fault> {
         let (position, mut work) = (position(entry.log_id), 0);
         if self.unsent.keys() == 0 {
@@ -223,27 +222,16 @@ impl Applier {
         let mut started_at = self.timing.clock.monotonic();
         let mut later = commands;
         while let Some(command) = later.split_off_first() {
-            work += self.apply_timed(position, command, &mut later, batch, &mut started_at)?;
+            work += self.apply_timed(position, command, &mut later, &mut started_at)?;
         }
         if commands.is_empty() {
-            let mut machine = locked(&self.machine);
-            let membership = apply_membership(&mut machine, &mut self.state, entry, batch);
+            let (mut machine, mut batch) = (locked(&self.machine), Batch::default());
+            let membership = apply_membership(&mut machine, &mut self.state, entry, &mut batch);
+            self.unsent.append(&mut batch);
             (self.observer)(&machine, Observed::Other { position, membership });
         }
         self.state.applied = Some(entry.log_id);
-        self.stays_open = matches!(
-            commands[..],
-            [
-                ..,
-                CommandEntry {
-                    command: Command::Session(SessionCommand {
-                        action: SessionAction::Enter(_) | SessionAction::Leave { .. },
-                        ..
-                    }),
-                    ..
-                }
-            ]
-        );
+        self.stays_open = commands.last().is_some_and(|it| joins_or_leaves(&it.command));
         Ok(work.max(1))
     }
 
@@ -254,12 +242,11 @@ impl Applier {
         position: Position,
         entry: &CommandEntry,
         later: &mut &[CommandEntry],
-        batch: &mut Batch,
         started_at: &mut Duration,
     ) -> Result<usize, Fault> {
         let (succeeded, work) = {
             let mut machine = locked(&self.machine);
-            let outcome = machine.apply_into(position, entry, batch, &mut self.unsent)?;
+            let outcome = machine.apply_into(position, entry, &mut self.unsent)?;
             *later = entry.remaining(&outcome.reply, later);
             let is_last = later.is_empty();
             let done = (outcome.reply.is_ok(), outcome.events.len().max(1));
@@ -279,7 +266,7 @@ impl Applier {
         Ok(work)
     }
 
-    /// Sends the changes to the state writer in one batch with the applied index, unless that stays open.
+    /// Sends the unsent changes and `batch` to the state writer, together with the applied index, unless that stays open.
     async fn persist(&mut self, mut batch: Batch) -> io::Result<()> {
         let Some(applied) = self.state.applied else { return Ok(()) };
         self.unsent.append(&mut batch);
@@ -369,6 +356,19 @@ impl Applier {
     }
 }
 
+fn joins_or_leaves(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Join(_)
+            | Command::Unlock { .. }
+            | Command::Leave { .. }
+            | Command::Session(SessionCommand {
+                action: SessionAction::Enter(_) | SessionAction::Leave { .. },
+                ..
+            })
+    )
+}
+
 /// Applies a change of membership, if `entry` contains one, and returns the new membership.
 fn apply_membership(
     machine: &mut Machine,
@@ -402,12 +402,8 @@ pub fn replay(machine: &mut Machine, state: &mut RaftState, entry: &LogEntry) ->
     let batch = &mut Batch::default();
     let mut later = &decode(entry)?[..];
     while let Some(command) = later.split_off_first() {
-        let outcome = machine.apply_into(
-            position(entry.log_id),
-            command,
-            batch,
-            &mut FlatBatch::default(),
-        )?;
+        let outcome =
+            machine.apply_into(position(entry.log_id), command, &mut FlatBatch::default())?;
         later = command.remaining(&outcome.reply, later);
         machine.finish_batch(batch);
     }
@@ -448,26 +444,25 @@ impl RaftStateMachine<Raft> for Applier {
     where
         S: Stream<Item = Result<EntryResponder<Raft>, io::Error>> + Unpin + openraft::OptionalSend,
     {
-        let mut batch = Batch::default();
         let mut since_yield = 0;
         while let Some(next) = entries.next().await {
             let (mut entry, responder) = next?;
             if let Some(log) = &self.log {
                 entry = log.whole(entry).await?;
             }
-            since_yield += self.apply_one(&entry, &mut batch).await.map_err(io::Error::other)?;
+            since_yield += self.apply_one(&entry).await.map_err(io::Error::other)?;
             if let Some(responder) = responder {
                 responder.send(());
             }
             if since_yield >= WORK_PER_YIELD {
                 since_yield = 0;
-                self.persist(std::mem::take(&mut batch)).await?;
+                self.persist(Batch::default()).await?;
                 self.free_memory().await?;
                 tokio::task::yield_now().await;
             }
         }
         if since_yield > 0 {
-            self.persist(batch).await?;
+            self.persist(Batch::default()).await?;
             self.free_memory().await?;
         }
         Ok(())

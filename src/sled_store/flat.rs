@@ -1,7 +1,7 @@
 //! Batches in one buffer, for their way to the state writer.
 //!
 //! A [`Batch`] has two allocations for each change. If another thread frees them a tenth of a second later, the applier
-//! misses the processor's cache at each of its own allocations. Copying the bytes at once costs far less.
+//! misses the processor's cache at each of its own allocations. So entries encode their changes directly into one buffer.
 
 use std::{fmt, io};
 
@@ -36,7 +36,7 @@ pub struct FlatBatch {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub enum Kind {
     Put,
     /// See [`Batch::created`].
     Create,
@@ -53,20 +53,35 @@ impl FlatBatch {
         FlatBatch { bytes: Vec::with_capacity(bytes), ..FlatBatch::default() }
     }
 
+    pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        self.add(Kind::Put, &[key.as_ref()], |bytes| bytes.extend_from_slice(value.as_ref()));
+    }
+
+    pub fn remove(&mut self, key: impl AsRef<[u8]>) {
+        self.add(Kind::Remove, &[key.as_ref()], |_| {});
+    }
+
+    /// Adds a change of the key that consists of these parts. `append_value` may only append.
+    pub fn add(&mut self, kind: Kind, key: &[&[u8]], append_value: impl FnOnce(&mut Vec<u8>)) {
+        let head_at = self.bytes.len();
+        self.bytes.extend_from_slice(&[kind as u8; HEAD_BYTES]);
+        key.iter().for_each(|part| self.bytes.extend_from_slice(part));
+        let value_at = self.bytes.len();
+        append_value(&mut self.bytes);
+        let (key_bytes, value_bytes) =
+            (value_at - head_at - HEAD_BYTES, self.bytes.len() - value_at);
+        let length = |it| u32::try_from(it).expect("a pair fits into an entry").to_le_bytes();
+        let head = &mut self.bytes[head_at..][..HEAD_BYTES];
+        head[1..5].copy_from_slice(&length(key_bytes));
+        head[5..].copy_from_slice(&length(value_bytes));
+        self.keys += 1;
+        self.len_bytes += key_bytes + value_bytes;
+    }
+
     /// Moves the contents of `batch` here.
     pub fn append(&mut self, batch: &mut Batch) {
         for (kind, key, value) in batch.items() {
-            let length = |it: &[u8]| {
-                u32::try_from(it.len()).expect("a pair fits into an entry").to_le_bytes()
-            };
-            let mut head = [kind as u8; HEAD_BYTES];
-            head[1..5].copy_from_slice(&length(key));
-            head[5..].copy_from_slice(&length(value));
-            self.bytes.extend_from_slice(&head);
-            self.bytes.extend_from_slice(key);
-            self.bytes.extend_from_slice(value);
-            self.keys += 1;
-            self.len_bytes += key.len() + value.len();
+            self.add(kind, &[key], |bytes| bytes.extend_from_slice(value));
         }
         batch.clear();
     }
@@ -117,6 +132,21 @@ impl Batch {
             Change::Remove { key } => (Kind::Remove, &key[..], &[][..]),
         });
         changes.chain(self.garbage.iter().map(|key| (Kind::Remove, &key[..], &[][..])))
+    }
+
+    /// Adds the changes of `flat`, and encodes its deferred puts.
+    pub fn extend(&mut self, flat: &FlatBatch) -> io::Result<()> {
+        for part in flat.parts() {
+            match part {
+                Part::Item((Kind::Create, key, value)) => self.create(key, value),
+                Part::Item(item) => self.push(item),
+                Part::Deferred(puts) => puts.encode(&mut |key, value| {
+                    self.put(key, value);
+                    Ok(())
+                })?,
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn push(&mut self, (kind, key, value): Item<'_>) {

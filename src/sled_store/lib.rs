@@ -46,8 +46,7 @@ mod writer;
 use std::io;
 
 pub use defect::{is_damage, panic_message};
-pub use flat::FlatBatch;
-pub use flat::{DeferredPuts, PutVisitor};
+pub use flat::{DeferredPuts, FlatBatch, Kind, PutVisitor};
 pub use home::{CURRENT, Engines, MemoryEngines, StagedState, StateDir, engines};
 pub use memory::{Disk, Memory};
 pub use packed::{Packed, RECORD_PREFIX, record_key};
@@ -136,15 +135,7 @@ pub trait Engine: Send {
     /// As [`Engine::write_batch`] for all of `parts` together.
     fn write_flat(&mut self, parts: &[FlatBatch]) -> io::Result<()> {
         let mut batch = Batch::default();
-        for part in parts.iter().flat_map(FlatBatch::parts) {
-            match part {
-                flat::Part::Item(item) => batch.push(item),
-                flat::Part::Deferred(puts) => puts.encode(&mut |key, value| {
-                    batch.put(key, value);
-                    Ok(())
-                })?,
-            }
-        }
+        parts.iter().try_for_each(|part| batch.extend(part))?;
         self.apply(batch)
     }
 

@@ -28,7 +28,7 @@ use holdfast_mvcc::{
     DeleteRange, DeleteReply, Event, FormerRole, Put, PutReply, Record, Txn, TxnOp, TxnOpReply,
     TxnReply, Writer, txn_limit,
 };
-use holdfast_sled_store::Batch;
+use holdfast_sled_store::{Batch, FlatBatch};
 
 /// A delete finds this many keys at a time. It needs no list of all, and deletes each while it is in the processor's cache.
 const DELETE_PAGE_KEYS: usize = 256;
@@ -48,7 +48,9 @@ impl Machine {
         entry: &CommandEntry,
         batch: &mut Batch,
     ) -> Result<Outcome, Fault> {
-        let outcome = self.apply_unfinished(position, entry, batch)?;
+        let mut changes = FlatBatch::default();
+        let outcome = self.apply_unfinished(position, entry, &mut changes)?;
+        batch.extend(&changes)?;
         self.finish_batch(batch);
         Ok(outcome)
     }
@@ -59,7 +61,7 @@ impl Machine {
         &mut self,
         position: Position,
         entry: &CommandEntry,
-        batch: &mut Batch,
+        batch: &mut FlatBatch,
     ) -> Result<Outcome, Fault> {
         if let Command::RaiseVersion(version) = &entry.command {
             version.check()?;
@@ -495,7 +497,7 @@ impl Edit<'_> {
 }
 
 /// Stores a lease that was granted or renewed, and adds the effect.
-fn store_lease(effects: &mut Vec<Effect>, batch: &mut Batch, id: LeaseId, lease: &LeaseTerms) {
+fn store_lease(effects: &mut Vec<Effect>, batch: &mut FlatBatch, id: LeaseId, lease: &LeaseTerms) {
     batch.put(schema::lease_key(id), codec::encode_lease(lease));
     let &LeaseTerms { deadline, renewed_at_index, .. } = lease;
     effects.push(Effect::LeaseHeld { id, deadline, renewed_at_index });

@@ -15,11 +15,11 @@ use super::locks::{ForcedRelease, Login, MAX_HOLDERS, PlaceInfo, Registration, S
 use super::state::{Meta, PublishedMember};
 use super::version::VersionBytes;
 use super::{
-    Annotation, Claim, ClusterVersion, CommandEntry, DIGEST_VERSION, Digest, Fault, OLDEST_LOGIN,
-    Principal, schema,
+    Annotation, Claim, ClusterVersion, Command, CommandEntry, DIGEST_VERSION, Digest, Fault,
+    OLDEST_LOGIN, Origin, Principal, schema,
 };
 use holdfast_base::encoding::{
-    FORMAT, MAX_VALUE_BYTES, decode, decode_as, encode, encode_as, encode_exactly,
+    FORMAT, MAX_VALUE_BYTES, append_as, decode, decode_as, encode, encode_as, encode_exactly,
 };
 use holdfast_base::types::{LeaseId, Revision, Timestamp};
 use holdfast_mvcc::{Record, stored};
@@ -57,12 +57,23 @@ const NUMBER_BYTES: usize = 8;
 impl CommandEntry {
     /// The entry as it is sent and stored, in a buffer of exactly its size.
     pub fn encode(&self) -> Bytes {
-        match &self.principal {
-            principal if self.command.since() > 0 => {
-                encode_exactly(FORMAT_VERSIONED_COMMAND, &(self, principal))
+        CommandEntry::encode_parts(self.at, self.origin, &self.command, self.principal.as_ref())
+    }
+
+    /// As [`CommandEntry::encode`], for a command that its caller may have to propose again.
+    pub fn encode_parts(
+        at: Timestamp,
+        origin: Origin,
+        command: &Command,
+        principal: Option<&Principal>,
+    ) -> Bytes {
+        let entry = (at.0.to_le_bytes(), origin, command);
+        match principal {
+            _ if command.since() > 0 => {
+                encode_exactly(FORMAT_VERSIONED_COMMAND, &(entry, principal))
             }
-            None => encode_exactly(FORMAT, self),
-            Some(principal) => encode_exactly(FORMAT_WITH_PRINCIPAL, &(self, principal)),
+            None => encode_exactly(FORMAT, &entry),
+            Some(principal) => encode_exactly(FORMAT_WITH_PRINCIPAL, &(entry, principal)),
         }
     }
 
@@ -202,22 +213,26 @@ pub(super) fn decode_member(bytes: &[u8]) -> Result<PublishedMember, Fault> {
 type SessionPlace = (PlaceInfo, Registration, Share);
 
 pub(super) fn encode_place(info: &PlaceInfo) -> Vec<u8> {
-    let label_bytes = info.annotation.label.len();
+    let mut bytes = Vec::with_capacity(96 + info.annotation.label.len());
+    append_place(info, &mut bytes);
+    bytes
+}
+
+pub(super) fn append_place(info: &PlaceInfo, bytes: &mut Vec<u8>) {
     match (&info.registration, &info.share, annotation_of(info)) {
         (Some(registration), Some(share), Some(annotation)) => {
-            let place = ((info, registration, share), annotation);
-            encode_as(FORMAT_ANNOTATED_SHARE, &place, 128 + label_bytes)
+            append_as(FORMAT_ANNOTATED_SHARE, &((info, registration, share), annotation), bytes);
         }
         (Some(registration), Some(share), None) => {
-            encode_as(FORMAT_WITH_SHARE, &(info, registration, share), 128)
+            append_as(FORMAT_WITH_SHARE, &(info, registration, share), bytes);
         }
         (Some(registration), None, Some(annotation)) => {
-            encode_as(FORMAT_ANNOTATED, &(info, registration, annotation), 96 + label_bytes)
+            append_as(FORMAT_ANNOTATED, &(info, registration, annotation), bytes);
         }
         (Some(registration), None, None) => {
-            encode_as(FORMAT_WITH_TRAILER, &(info, registration), 96)
+            append_as(FORMAT_WITH_TRAILER, &(info, registration), bytes);
         }
-        (None, ..) => encode(info, 64),
+        (None, ..) => append_as(FORMAT, info, bytes),
     }
 }
 

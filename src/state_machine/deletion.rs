@@ -14,7 +14,7 @@ use crate::{
 use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_mvcc::txn::BranchPath;
 use holdfast_mvcc::{Record, Snapshot, Txn, TxnOp, deletion_bytes, stored};
-use holdfast_sled_store::{Batch, DeferredPuts, FlatBatch, PutVisitor};
+use holdfast_sled_store::{DeferredPuts, FlatBatch, PutVisitor};
 
 /// For each ended place: its effects, and the removal of its row, for which the engine loads that row's page.
 const BYTES_PER_PLACE: u64 = 512;
@@ -129,17 +129,15 @@ impl DeferredPuts for DeferredRecords {
 }
 
 impl Machine {
-    /// As [`Machine::apply_unfinished`], and moves all of `batch` to `unsent`.
+    /// As [`Machine::apply_unfinished`], but the records of a large delete are encoded later.
     pub fn apply_into(
         &mut self,
         position: Position,
         entry: &CommandEntry,
-        batch: &mut Batch,
         unsent: &mut FlatBatch,
     ) -> Result<Outcome, Fault> {
         self.keys.deferred = Some(Vec::new());
-        let outcome = self.apply_unfinished(position, entry, batch);
-        unsent.append(batch);
+        let outcome = self.apply_unfinished(position, entry, unsent);
         if let Some(records) = self.keys.deferred.take().filter(|it| !it.is_empty()) {
             unsent.defer(Box::new(DeferredRecords(records)));
         }
@@ -222,7 +220,7 @@ mod tests {
     use crate::{Origin, Reply};
     use holdfast_base::types::{Revision, Timestamp};
     use holdfast_mvcc::{Compare, CompareResult, CompareTarget, DeleteRange};
-    use holdfast_sled_store::{Engine, Memory, Packed};
+    use holdfast_sled_store::{Batch, Engine, Memory, Packed};
 
     fn puts(prefix: &str, lease: i64) -> impl Iterator<Item = Command> {
         (0..600)
@@ -269,9 +267,10 @@ mod tests {
                 command,
                 principal: None,
             };
-            machine.apply_into(Position { term: 1, index }, &entry, &mut batch, &mut flat).unwrap();
+            machine.apply_into(Position { term: 1, index }, &entry, &mut flat).unwrap();
         }
-        assert!(batch.changes.capacity() < 600, "the tombstones have bypassed the batch");
+        let deferrals = format!("{flat:?}").matches("DeferredRecords").count();
+        assert_eq!(deferrals, 2, "the tombstones of both deletes have bypassed the batch");
         machine.finish_batch(&mut batch);
         flat.append(&mut batch);
         let engines: [&mut dyn Engine; 2] =

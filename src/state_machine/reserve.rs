@@ -22,7 +22,7 @@ use super::apply::Edit;
 use super::{ClusterVersion, Command, Fault, Machine, OWNERS_SINCE, Pair, codec, schema};
 use holdfast_base::encoding;
 use holdfast_mvcc::{Record, record_bytes};
-use holdfast_sled_store::Batch;
+use holdfast_sled_store::FlatBatch;
 
 /// Enough for thousands of locks, while five parts fit into the memory that every member keeps spare.
 const PART_BYTES: u64 = 8 << 20;
@@ -90,44 +90,44 @@ impl Reserve {
     }
 
     /// Notes that a lease or a session of `user` has ended.
-    pub fn refund_row(&mut self, user: &str, batch: &mut Batch) {
+    pub fn refund_row(&mut self, user: &str, batch: &mut FlatBatch) {
         self.refund(user, ROW_BYTES, batch);
     }
 
     /// Notes that the place of `user` with this record has ended.
-    pub fn refund_place(&mut self, user: &str, record: &Record, batch: &mut Batch) {
+    pub fn refund_place(&mut self, user: &str, record: &Record, batch: &mut FlatBatch) {
         self.refund(user, record_bytes(record) + ROW_BYTES, batch);
     }
 
     /// Notes that a place of `user` with this label has ended.
-    pub fn refund_label(&mut self, user: &str, label: &str, batch: &mut Batch) {
+    pub fn refund_label(&mut self, user: &str, label: &str, batch: &mut FlatBatch) {
         if !label.is_empty() {
             self.refund(user, label.len() as u64, batch);
         }
     }
 
-    fn refund(&mut self, user: &str, bytes: u64, batch: &mut Batch) {
+    fn refund(&mut self, user: &str, bytes: u64, batch: &mut FlatBatch) {
         if self.by_user.get(user).is_some_and(|charge| charge.live_bytes > 0) {
             self.update(user, batch, |it| it.live_bytes = it.live_bytes.saturating_sub(bytes));
         }
     }
 
     /// Notes a compaction at `revision`.
-    pub fn refund_history(&mut self, revision: i64, batch: &mut Batch) {
+    pub fn refund_history(&mut self, revision: i64, batch: &mut FlatBatch) {
         self.update_all(batch, |it| it.history.retain(|run| run.last_revision > revision));
     }
 
-    pub fn clear(&mut self, batch: &mut Batch) {
+    pub fn clear(&mut self, batch: &mut FlatBatch) {
         self.update_all(batch, |charge| *charge = Charge::default());
     }
 
-    fn update_all(&mut self, batch: &mut Batch, change: impl Fn(&mut Charge)) {
+    fn update_all(&mut self, batch: &mut FlatBatch, change: impl Fn(&mut Charge)) {
         for user in Vec::from_iter(self.by_user.keys().cloned()) {
             self.update(&user, batch, &change);
         }
     }
 
-    fn update(&mut self, user: &str, batch: &mut Batch, change: impl FnOnce(&mut Charge)) {
+    fn update(&mut self, user: &str, batch: &mut FlatBatch, change: impl FnOnce(&mut Charge)) {
         let mut charge = self.by_user.remove(user).unwrap_or_default();
         self.live_bytes -= charge.live_bytes;
         self.history_bytes -= charge.history_bytes();

@@ -163,7 +163,11 @@ pub fn forced_number(key: &[u8]) -> Option<u64> {
 }
 
 pub fn place_key(queue_key: &[u8]) -> Vec<u8> {
-    [&[PLACE_PREFIX], queue_key].concat()
+    place_key_parts(queue_key).concat()
+}
+
+pub(super) fn place_key_parts(queue_key: &[u8]) -> [&[u8]; 2] {
+    [&[PLACE_PREFIX], queue_key]
 }
 
 pub(super) fn cell_key(cell: Cell) -> [u8; 5] {

@@ -186,7 +186,7 @@ impl Router {
 
     async fn propose_over(&self, stream: &ProposalStream, command: Command) -> Result<(), Failure> {
         let sent = Sent { term: stream.term, stream: stream.number };
-        let (mut call, payload) = self.open(None, command, Timestamp(0), Some(sent), None)?;
+        let (mut call, payload) = self.open(None, &command, Timestamp(0), Some(sent), None)?;
         if !stream.send(payload).await {
             return Err(Failure::NoLeader);
         }

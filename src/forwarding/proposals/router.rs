@@ -65,7 +65,7 @@ impl Router {
     pub async fn submit(
         &self,
         principal: Option<Principal>,
-        command: Command,
+        command: &Command,
         permit: Option<Permit>,
     ) -> Result<Answer, Failure> {
         let role = self.replica.role();
@@ -125,7 +125,7 @@ impl Router {
         let principal = Some(Principal::Server);
         let cost = self.write_limit.cost(principal.as_ref(), &command);
         let permit = self.write_limit.admit(from_ref(&command), cost, false).await?;
-        Ok(self.submit(principal, command, permit).await?.reply?)
+        Ok(self.submit(principal, &command, permit).await?.reply?)
     }
 
     /// Opens a call, and encodes its entry.
@@ -136,7 +136,7 @@ impl Router {
     pub fn open(
         &self,
         principal: Option<Principal>,
-        command: Command,
+        command: &Command,
         at: Timestamp,
         sent: Option<Sent>,
         permit: Option<Permit>,
@@ -150,13 +150,13 @@ impl Router {
     pub fn encode(
         &self,
         principal: Option<Principal>,
-        command: Command,
+        command: &Command,
         at: Timestamp,
     ) -> Result<(u64, Bytes), Failure> {
         let id = self.next_call();
         let origin = Origin { member: self.replica.identity.member_id, call: id };
         let principal = self.auth.refreshed(principal);
-        let payload = CommandEntry { at, origin, command, principal }.encode();
+        let payload = CommandEntry::encode_parts(at, origin, command, principal.as_ref());
         if !CommandEntry::is_decodable(&payload) {
             // If committed, this entry would stop every member, and stop it again on every restart.
             return Err(Failure::RequestTooLarge);

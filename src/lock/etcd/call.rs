@@ -149,7 +149,8 @@ impl Call {
         loop {
             let id = self.node.new_lease_id();
             let grant = Command::LeaseGrant { id, ttl_seconds, is_for_lock: true };
-            match self.node.logins.propose_for(self.request.caller.clone(), grant).await {
+            // Boxed, so that the task of a call with a lease stays small.
+            match Box::pin(self.node.logins.propose_for(self.request.caller.clone(), grant)).await {
                 Ok(_) => return Ok(*self.server_lease.insert(id)),
                 Err(Failure::Rejected(Rejection::LeaseExists(_))) => {}
                 Err(failure) => return Err(EnterFailure::Failed(failure)),
@@ -171,7 +172,7 @@ impl Call {
         let command = Command::Join(Join { claim: Some(claim.clone()), label, ..join });
         let applied = loop {
             let caller = &self.request.caller;
-            match self.node.logins.propose_untimed_for(caller, command.clone()).await {
+            match self.node.logins.propose_untimed_for(caller, &command).await {
                 Ok(applied) => break applied,
                 Err(Failure::Rejected(Rejection::LeaseNotFound(_))) => {
                     return Err(EnterFailure::LeaseNotFound);
@@ -239,7 +240,7 @@ impl Call {
             let (unused, claim) = claim.grant(token);
             // Fails if the handler has dropped the `GrantUndo`.
             let _ = claim_sender.send(claim);
-            withdraw(&self.node, unused).await;
+            self.withdraw_later(unused);
         }
         Ok(())
     }
@@ -248,9 +249,13 @@ impl Call {
     pub fn keep(&mut self, place: &Place) {
         let Some(claim) = self.claim.take() else { return };
         let (unused, _) = claim.grant(place.key.create_revision);
-        if !unused.is_empty() {
+        self.withdraw_later(unused);
+    }
+
+    fn withdraw_later(&self, claims: Vec<StoredClaim>) {
+        if !claims.is_empty() {
             let node = self.node.clone();
-            self.node.replica.spawn(async move { withdraw(&node, unused).await });
+            self.node.replica.spawn(async move { withdraw(&node, claims).await });
         }
     }
 
@@ -266,7 +271,8 @@ impl Call {
         if let Some(response) = self.response.take_if(|_| !is_deferred) {
             let _ = response.send(Err(failure));
         }
-        self.leave_queue(repetition_wait).await;
+        // Boxed, so that the task of every call stays small.
+        Box::pin(self.leave_queue(repetition_wait)).await;
         if let Some(response) = self.response.take() {
             let _ = response.send(Err(EnterFailure::DeadlineNear));
         }
@@ -339,7 +345,7 @@ async fn propose_undo(node: &Node, command: Command) {
     let attempts = async {
         loop {
             let by = Some(Principal::Server);
-            match node.proposer.propose_untimed(by, command.clone()).await {
+            match node.proposer.propose_untimed(by, &command).await {
                 Ok(_) | Err(Failure::Rejected(_) | Failure::Stopping) => return,
                 Err(failure) => tracing::debug!(%failure, "queue key not yet removed"),
             }

@@ -46,6 +46,11 @@ impl Place {
         if self.joined_as_holder {
             return Ok(self.joined_revision);
         }
+        // Boxed, so that the task of a call that finds its lock free stays small.
+        Box::pin(self.wait_behind_others()).await
+    }
+
+    async fn wait_behind_others(&self) -> Result<i64, EnterFailure> {
         let waiting = async {
             let revision = self.wait_on_leaders().await?;
             Ok(revision.max(self.wait_for_rw_mutex().await?))
@@ -68,17 +73,23 @@ impl Place {
     /// A suspend of the whole machine may stop the clock and go undetected. As with a paused client, only fencing
     /// protects against that.
     pub async fn confirm(&self) -> Result<(), EnterFailure> {
-        let ttl = Duration::from_secs(self.lease_ttl_seconds.unsigned_abs());
         let waited = !self.joined_as_holder;
-        let is_fresh = |since: Instant| since.elapsed() < ttl / FRESH_DIVISOR;
         if mutant::is("grant-unconfirmed") {
             return Ok(());
         }
-        if is_fresh(self.started_at) && !(self.has_server_lease && waited) {
+        if self.is_fresh(self.started_at) && !(self.has_server_lease && waited) {
             // If the call did not wait, the entry that this member just applied already showed its key as first.
             let exists = !waited || self.is_attached_locally();
             return if exists { Ok(()) } else { Err(EnterFailure::Expired) };
         }
+        Box::pin(self.confirm_with_quorum()).await
+    }
+
+    fn is_fresh(&self, since: Instant) -> bool {
+        since.elapsed() < Duration::from_secs(self.lease_ttl_seconds.unsigned_abs()) / FRESH_DIVISOR
+    }
+
+    async fn confirm_with_quorum(&self) -> Result<(), EnterFailure> {
         loop {
             let since = Instant::now();
             let exists = match self.has_server_lease {
@@ -92,7 +103,7 @@ impl Place {
             };
             match exists {
                 Ok(true) if self.is_attached_locally() => {
-                    if is_fresh(since) {
+                    if self.is_fresh(since) {
                         return Ok(());
                     }
                 }

@@ -135,7 +135,8 @@ pub async fn enter<T: Message>(
     let enter = call::Request { caller, name, lease, value, owner, client, label, until, memory };
     let (granted, undo) =
         super::lock(queues, enter).await.map_err(|it| enter_error(it, expired))?;
-    let mut metadata = MetadataMap::new();
+    // With room for the mark, and for what the transport adds.
+    let mut metadata = MetadataMap::with_capacity(6);
     let headers = metadata.as_mut();
     headers.insert(&LEASE_ID, granted.lease.0.into());
     headers.insert(&LEASE_TTL, granted.lease_ttl_seconds.into());

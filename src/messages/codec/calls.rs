@@ -15,7 +15,7 @@ use std::marker::PhantomData;
 
 use bytes::{Buf, Bytes};
 use futures::future::BoxFuture;
-use futures::{FutureExt, Stream};
+use futures::{FutureExt, Stream, TryFutureExt};
 use http::uri::PathAndQuery;
 use http::{Uri, header};
 use http_body::Body as HttpBody;
@@ -26,8 +26,9 @@ use tonic::codec::{
     BufferSettings, Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder, Streaming,
 };
 use tonic::codegen::{EnabledCompressionEncodings, StdError};
+use tonic::metadata::MetadataMap;
 use tonic::server::{ServerStreamingService, StreamingService, UnaryService};
-use tonic::{Request, Response, Status};
+use tonic::{Extensions, Request, Response, Status};
 
 use super::stream::{self, Detached};
 use super::unary::{self, UnaryBody};
@@ -156,18 +157,31 @@ where
         B: HttpBody<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError> + Send,
     {
-        let call = move |request: Request<Bytes>| {
+        let limits = self.limits;
+        let mut call = move |request: Request<Bytes>| {
             let (metadata, extensions, bytes) = request.into_parts();
-            let message = match decode(bytes) {
-                Ok(message) => message,
-                Err(status) => return futures::future::err(status).boxed(),
-            };
-            let response = service.call(Request::from_parts(metadata, extensions, message));
-            response
-                .map(|response| Ok(response?.map(|message| Box::new(message) as BoxedMessage)))
-                .boxed()
+            Ok(service.call(Request::from_parts(metadata, extensions, decode(bytes)?)))
         };
-        serve_unary(self.limits, Call(Box::new(call)), request.map(Body::new))
+        let mut request = request.map(Body::new);
+        async move {
+            let Some(message) = read_unary(limits, &mut request).await else {
+                let boxed = |it: Response<T>| it.map(|message| Box::new(message) as BoxedMessage);
+                let call = move |request| match call(request) {
+                    Ok(response) => response.map_ok(boxed).boxed(),
+                    Err(status) => futures::future::err(status).boxed(),
+                };
+                return serve_by_tonic(limits, Call(Box::new(call)), request).await;
+            };
+            let response = match call(Request::from_http(request.map(|_| message))) {
+                Ok(response) => response.await,
+                Err(status) => Err(status),
+            };
+            let encoded = response.and_then(|response| {
+                let (metadata, message, extensions) = response.into_parts();
+                encode(metadata, &message, extensions, limits)
+            });
+            encoded.unwrap_or_else(Status::into_http)
+        }
     }
 
     pub async fn server_streaming<S, B>(
@@ -203,35 +217,34 @@ where
     }
 }
 
-async fn serve_unary(
-    limits: Limits,
-    mut call: Call,
-    mut request: http::Request<Body>,
-) -> http::Response<Body> {
+/// Takes the message of a request in the common form. Any other request stays whole.
+async fn read_unary(limits: Limits, request: &mut http::Request<Body>) -> Option<Bytes> {
     // An unknown encoding is an error even if the message is not compressed.
-    if request.headers().get(ENCODING).is_none_or(|encoding| encoding == "identity") {
-        let max_bytes = limits.decoded_bytes.unwrap_or(DEFAULT_DECODED_BYTES);
-        match unary::read_message(std::mem::take(request.body_mut()), max_bytes).await {
-            Ok(message) => {
-                let response = call.call(Request::from_http(request.map(|_| message))).await;
-                return response
-                    .and_then(|it| encode(it, limits))
-                    .unwrap_or_else(Status::into_http);
-            }
-            Err(body) => *request.body_mut() = body,
-        }
+    if request.headers().get(ENCODING).is_some_and(|encoding| encoding != "identity") {
+        return None;
     }
-    // Boxed to keep the future of the common call small.
-    Box::pin(limits.apply(RawCodec).unary(call, request)).await
+    let max_bytes = limits.decoded_bytes.unwrap_or(DEFAULT_DECODED_BYTES);
+    let read = unary::read_message(std::mem::take(request.body_mut()), max_bytes).await;
+    read.map_err(|body| *request.body_mut() = body).ok()
+}
+
+/// Boxed to keep the future of the common call small.
+fn serve_by_tonic(
+    limits: Limits,
+    call: Call,
+    request: http::Request<Body>,
+) -> BoxFuture<'static, http::Response<Body>> {
+    async move { limits.apply(RawCodec).unary(call, request).await }.boxed()
 }
 
 fn encode(
-    response: Response<BoxedMessage>,
+    metadata: MetadataMap,
+    message: &dyn AnyMessage,
+    extensions: Extensions,
     limits: Limits,
 ) -> Result<http::Response<Body>, Status> {
-    let (metadata, message, extensions) = response.into_parts();
     let max_bytes = limits.max_encoded_bytes();
-    let body = UnaryBody::encode(&*message, max_bytes)
+    let body = UnaryBody::encode(message, max_bytes)
         .map_err(|bytes| super::too_large(bytes, max_bytes))?;
     let mut response = http::Response::new(Body::new(body));
     *response.extensions_mut() = extensions;

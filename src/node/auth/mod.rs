@@ -366,7 +366,8 @@ impl Logins {
             // AuthDisable raises the revision, so this token stems from an AuthEnable that is not applied here.
             && bearer.auth_revision >= self.auth().revision()
         {
-            return self.reader.read_barrier().await;
+            // Both waits are boxed, so that the future of every call stays small.
+            return Box::pin(self.reader.read_barrier()).await;
         }
         let index = token.rsplit_once('.').and_then(|(_, index)| index.parse().ok());
         if let Some(index) = index
@@ -375,7 +376,7 @@ impl Logins {
             return tokio::select! {
                 biased;
                 applied = self.replica.wait_applied(index) => applied,
-                caught_up = self.reader.read_barrier() => caught_up,
+                caught_up = Box::pin(self.reader.read_barrier()) => caught_up,
             };
         }
         Ok(())

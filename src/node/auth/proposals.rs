@@ -7,6 +7,8 @@
 //! 2. After such a rejection, which changes nothing, the caller is authenticated again and the command is repeated.
 //! 3. Changes that follow each other leave gaps for those repetitions ([`super::pacing`]).
 
+use std::borrow::Borrow;
+
 use tokio::time::Instant;
 
 use super::{Caller, Logins, Proof, old_revision_error};
@@ -26,11 +28,11 @@ impl Logins {
         command: Command,
     ) -> Result<Applied, Failure> {
         if caller.proof.is_none() {
-            return self.proposer.propose(None, command).await;
+            return self.proposer.propose(None, &command).await;
         }
         let mut first_repeated_at = None;
         loop {
-            match self.proposer.propose(caller.principal.take(), command.clone()).await {
+            match self.proposer.propose(caller.principal.take(), &command).await {
                 Err(failure) if caller.is_outdated_by(&failure) => {}
                 other => return other,
             }
@@ -75,11 +77,11 @@ impl Logins {
     pub async fn propose_untimed_for(
         &self,
         caller: &Caller,
-        command: Command,
+        command: impl Borrow<Command>,
     ) -> Result<Applied, Failure> {
         let mut caller = caller.clone();
         loop {
-            match self.proposer.propose_untimed(caller.principal.take(), command.clone()).await {
+            match self.proposer.propose_untimed(caller.principal.take(), command.borrow()).await {
                 Err(failure) if caller.is_outdated_by(&failure) => {}
                 other => return other,
             }

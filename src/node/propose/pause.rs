@@ -253,7 +253,7 @@ impl Proposer {
         action: SessionAction,
     ) -> Result<Answer, Failure> {
         let command = Command::Session(SessionCommand { lease, epoch: GUARD_ID, action });
-        self.submit(Some(Principal::Server), command).await
+        self.submit(Some(Principal::Server), &command).await
     }
 
     /// `None` if the guard on `lease` exists or the pause is over. This member's view of cluster time is never ahead, so the

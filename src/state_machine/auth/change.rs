@@ -12,7 +12,7 @@ use super::{
 use crate::apply::Edit;
 use crate::{Rejection, Reply, schema};
 use holdfast_base::types::KeyRange;
-use holdfast_sled_store::Batch;
+use holdfast_sled_store::FlatBatch;
 
 /// A change of users and roles. The order of the variants is part of the stored format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,7 +100,7 @@ impl Edit<'_> {
 /// Applies one entry to the auth tables, and adds the changes to `batch`.
 struct AuthEditor<'t> {
     auth: &'t mut Arc<Auth>,
-    batch: &'t mut Batch,
+    batch: &'t mut FlatBatch,
 }
 
 type AuthResult = Result<(), AuthRejection>;

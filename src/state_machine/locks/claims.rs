@@ -27,7 +27,7 @@ use crate::apply::Edit;
 use crate::{Rejection, Release, Reply, codec, schema};
 use holdfast_base::mutant;
 use holdfast_mvcc::Record;
-use holdfast_sled_store::Batch;
+use holdfast_sled_store::FlatBatch;
 
 /// The maximum number of claims tracked individually per key, and of holds per key. Beyond it, the claims of
 /// each hold are merged into one, which lasts until the hold is released.
@@ -79,7 +79,7 @@ impl Places {
         self.claims.get(key).cloned().unwrap_or_else(|| BTreeSet::from([Claim::creator()]))
     }
 
-    fn set_claims(&mut self, key: Bytes, claims: BTreeSet<Claim>, batch: &mut Batch) {
+    fn set_claims(&mut self, key: Bytes, claims: BTreeSet<Claim>, batch: &mut FlatBatch) {
         if claims.len() == 1 && claims.contains(&Claim::creator()) {
             if self.claims.remove(&key).is_some() {
                 batch.remove(schema::claims_key(&key));
@@ -108,7 +108,7 @@ impl Places {
         key: &Bytes,
         created: bool,
         claim: &Claim,
-        batch: &mut Batch,
+        batch: &mut FlatBatch,
     ) {
         if mutant::is("claims-uncounted") {
             return;

@@ -17,7 +17,7 @@ use super::{
 use crate::{ClusterVersion, Table, codec, schema};
 use holdfast_base::types::{LeaseId, Timestamp};
 use holdfast_mvcc::SharedKey;
-use holdfast_sled_store::Batch;
+use holdfast_sled_store::{Batch, FlatBatch, Kind};
 
 /// How many forced releases are kept.
 const MAX_FORCED_RELEASES: usize = 1_000;
@@ -138,20 +138,20 @@ impl Places {
     }
 
     /// Adds the [`PlaceInfo`] of a key that has none.
-    pub(super) fn insert(&mut self, key: Bytes, info: PlaceInfo, batch: &mut Batch) -> PlaceRow {
+    pub(super) fn insert(
+        &mut self,
+        key: Bytes,
+        info: PlaceInfo,
+        batch: &mut FlatBatch,
+    ) -> PlaceRow {
         let cell = info.share.map(|_| self.cells.take());
+        if cell.is_none() {
+            store_under_key(Kind::Create, &key, &info, batch);
+        }
         let row = self.add_row(key, info, cell);
-        self.store(&row, false, batch);
+        cell.inspect(|cell| self.changed_cells.note(*cell, false, Some(row.clone())));
         self.changes.push((None, Some(row.clone())));
         row
-    }
-
-    fn store(&mut self, row: &PlaceRow, existed: bool, batch: &mut Batch) {
-        if let Some(cell) = row.1.cell {
-            return self.changed_cells.note(cell, existed, Some(row.clone()));
-        }
-        let (key, value) = (schema::place_key(&row.0), codec::encode_place(&row.1.info()));
-        if existed { batch.put(key, value) } else { batch.create(key, value) }
     }
 
     /// Adds the cells and the history to `batch`, as far as they have changed.
@@ -188,7 +188,7 @@ impl Places {
     pub fn update(
         &mut self,
         key: &[u8],
-        batch: &mut Batch,
+        batch: &mut FlatBatch,
         change: impl FnOnce(&mut PlaceInfo),
     ) -> bool {
         self.update_with_standing(key, batch, |info, _| change(info))
@@ -197,14 +197,18 @@ impl Places {
     pub(super) fn update_with_standing(
         &mut self,
         key: &[u8],
-        batch: &mut Batch,
+        batch: &mut FlatBatch,
         change: impl FnOnce(&mut PlaceInfo, &mut Standing),
     ) -> bool {
         let Some(before) = self.by_key.row(key).cloned() else { return false };
         let (mut info, mut standing) = (self.names.release(&before.1), before.1.standing());
         change(&mut info, &mut standing);
+        let cell = before.1.cell;
+        if cell.is_none() {
+            store_under_key(Kind::Put, key, &info, batch);
+        }
         let after = self.replace(before, info, standing);
-        self.store(&after, true, batch);
+        cell.inspect(|cell| self.changed_cells.note(*cell, true, Some(after)));
         true
     }
 
@@ -229,7 +233,7 @@ impl Places {
     }
 
     /// Removes everything that is stored about `key`. Returns its place in both forms.
-    pub fn remove(&mut self, key: &[u8], batch: &mut Batch) -> Option<(PlaceRow, PlaceInfo)> {
+    pub fn remove(&mut self, key: &[u8], batch: &mut FlatBatch) -> Option<(PlaceRow, PlaceInfo)> {
         let info = self.by_key.remove(key).map(|row| {
             let (key, place) = &*row;
             self.key_bytes -= key.len() as u64;
@@ -239,7 +243,7 @@ impl Places {
                     self.cells.free(cell);
                     self.changed_cells.note(cell, true, None);
                 }
-                None => batch.remove(schema::place_key(key)),
+                None => batch.add(Kind::Remove, &schema::place_key_parts(key), |_| {}),
             }
             place.lease().inspect(|lease| self.remove_detached(*lease, key));
             if self.is_partly_granted(place) {
@@ -293,7 +297,7 @@ impl Places {
         &mut self,
         forced: ForcedRelease,
         version: ClusterVersion,
-        batch: &mut Batch,
+        batch: &mut FlatBatch,
     ) {
         let number = self.forced.back().map_or(0, |(last, _)| last + 1);
         batch.put(schema::forced_key(number), codec::encode_forced(&forced));
@@ -309,6 +313,11 @@ impl Places {
             batch.remove(schema::forced_key(oldest));
         }
     }
+}
+
+/// Stores a place that has no cell.
+fn store_under_key(kind: Kind, key: &[u8], info: &PlaceInfo, batch: &mut FlatBatch) {
+    batch.add(kind, &schema::place_key_parts(key), |bytes| codec::append_place(info, bytes));
 }
 
 impl PlaceInfo {

@@ -10,6 +10,8 @@ use holdfast_mvcc::{Record, Snapshot, View};
 /// The first cluster version in which a session cannot enter beside such a key.
 pub(super) const REFUSED_SINCE: u32 = 6;
 const FOLDERS: [&[u8]; 2] = [b"/read/", b"/write/"];
+/// The start of the first folder, and the end of the last.
+const BOTH_FOLDERS: [&[u8]; 2] = [b"/read/", b"/write0"];
 /// TIME is in Unix nanoseconds.
 const TIME_DIGITS: usize = 19;
 /// For each of the two folders. The oldest keys come first, and other data there must not make a lock slow.
@@ -34,6 +36,11 @@ fn any_folder(
     revision: i64,
     search: impl Fn(&KeyRange, &dyn Fn(&Record) -> bool) -> bool,
 ) -> bool {
+    // One search settles the usual case. The key of a place ends in digits, so it sorts before both folders.
+    let [start, end] = BOTH_FOLDERS.map(|it| [name, it].concat().into());
+    if !search(&KeyRange::Span { start, end }, &|_| true) {
+        return false;
+    }
     FOLDERS.into_iter().any(|folder| {
         let prefix = [name, folder].concat();
         let matches = |it: &Record| {

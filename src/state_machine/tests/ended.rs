@@ -5,6 +5,7 @@ use super::ranges::{all_changes, apply_to, some_query};
 use super::sessions::{self, WRITE, enter, leave, with_sessions};
 use super::*;
 use holdfast_mvcc::{Hasher, MAX_LIFETIME, Snapshot};
+use holdfast_sled_store::FlatBatch;
 
 /// The pairs at each revision, and all events.
 struct Model {
@@ -181,18 +182,21 @@ fn a_transaction_is_charged_for_the_places_that_have_ended() {
 
 #[test]
 fn a_batch_stores_the_places_that_exist_when_it_is_finished() {
-    let (mut random, mut member, mut batch) = (Random::new(2), with_sessions(), Batch::default());
+    let (mut random, mut member, mut unsent) =
+        (Random::new(2), with_sessions(), FlatBatch::default());
     for id in 1..1_500 {
         let command = sessions::random_command(&mut random, &member.machine, id);
         let entry =
             CommandEntry { at: Timestamp(0), origin: Origin::default(), command, principal: None };
         member
             .machine
-            .apply_unfinished(Position { term: 1, index: 4 + id }, &entry, &mut batch)
+            .apply_unfinished(Position { term: 1, index: 4 + id }, &entry, &mut unsent)
             .unwrap();
         if random.one_in(20) {
+            let mut batch = Batch::default();
             member.machine.finish_batch(&mut batch);
-            member.engine.apply(std::mem::take(&mut batch)).unwrap();
+            unsent.append(&mut batch);
+            member.engine.write_flat(&[std::mem::take(&mut unsent)]).unwrap();
             assert_eq!(Machine::load(&member.engine).unwrap().hash(), member.machine.hash());
         }
     }

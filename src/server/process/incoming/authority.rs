@@ -205,7 +205,9 @@ impl Name {
     }
 
     fn from_literal(block: &[u8], text: &StringLiteral) -> Name {
-        if text.bytes.len() > MAX_PSEUDO_NAME_BYTES {
+        if text.bytes.len() > MAX_PSEUDO_NAME_BYTES
+            || text.is_huffman && !huffman::begins_with_colon(&block[text.bytes.clone()])
+        {
             return Name::Other;
         }
         match &text.plain(block)[..] {

@@ -22,6 +22,11 @@ const SHORT: &[u8] = b"012aceiost\
 /// The end-of-string symbol, which must not occur.
 const END: u32 = 256;
 
+/// Whether `code` begins with a colon, whose code has seven bits.
+pub fn begins_with_colon(code: &[u8]) -> bool {
+    code.first().is_some_and(|first| first >> 1 == 0b101_1100)
+}
+
 /// Decodes `code`, with a zero byte for each symbol that is not in [`SHORT`]; `None` if the code is
 /// malformed.
 pub fn decode(code: &[u8]) -> Option<Vec<u8>> {
@@ -54,8 +59,7 @@ pub fn decode(code: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Encodes `text`, which may only contain symbols in [`SHORT`]. For test clients.
-#[cfg(test)]
+/// Encodes `text`, which may only contain symbols in [`SHORT`].
 pub fn encode(text: &str) -> Vec<u8> {
     let mut bits = Vec::new();
     for byte in text.bytes() {

@@ -3,9 +3,11 @@
 //! Header blocks are parsed only while marks are queued; otherwise only frame headers are. See [`GrantTracker`].
 
 use std::str;
+use std::sync::LazyLock;
 
 use super::authority::{Field, StringLiteral};
 use super::frames::{HEAD_BYTES, HEADERS, SETTINGS, stream_id};
+use super::huffman;
 use holdfast_grpc::grant_tracker::{GrantTracker, MARK_HEADER};
 
 /// The first byte of an HPACK "never indexed" field with a literal name.
@@ -98,6 +100,12 @@ impl ParseState {
     }
 }
 
+fn is_mark_header(block: &[u8], name: StringLiteral) -> bool {
+    // A text has only one code, and comparing that costs far less than decoding it.
+    static CODE: LazyLock<Vec<u8>> = LazyLock::new(|| huffman::encode(MARK_HEADER));
+    block[name.bytes] == *if name.is_huffman { &CODE[..] } else { MARK_HEADER.as_bytes() }
+}
+
 /// The mark among the fields of a response.
 fn mark_in(block: &[u8]) -> Option<u64> {
     let mut at = 0;
@@ -105,7 +113,7 @@ fn mark_in(block: &[u8]) -> Option<u64> {
         let field = Field::read(block, at)?;
         if block[at] == NEVER_INDEXED
             && let Some(value) = &field.value
-            && *StringLiteral::read(block, &mut (at + 1))?.plain(block) == *MARK_HEADER.as_bytes()
+            && is_mark_header(block, StringLiteral::read(block, &mut (at + 1))?)
         {
             return str::from_utf8(&value.plain(block)).ok()?.parse().ok();
         }
@@ -122,7 +130,6 @@ mod tests {
 
     use http::HeaderMap;
 
-    use super::super::huffman;
     use super::*;
 
     fn frame(kind: u8, stream: u32, payload: &[u8]) -> Vec<u8> {

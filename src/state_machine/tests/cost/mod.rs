@@ -154,7 +154,7 @@ impl Run {
         let ((outcome, flat), peak_bytes) = heap::peak_of(|| {
             let (mut batch, mut flat) = <(Batch, FlatBatch)>::default();
             let position = Position { term: 1, index: *index };
-            let outcome = machine.apply_into(position, &entry, &mut batch, &mut flat).unwrap();
+            let outcome = machine.apply_into(position, &entry, &mut flat).unwrap();
             machine.finish_batch(&mut batch);
             flat.append(&mut batch);
             (outcome, flat)
