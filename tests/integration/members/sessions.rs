@@ -153,7 +153,7 @@ impl Stream {
         }
     }
 
-    async fn end(&mut self) -> (Code, Reason) {
+    pub(super) async fn end(&mut self) -> (Code, Reason) {
         code_and_reason(within("the end", self.responses.message()).await)
     }
 }

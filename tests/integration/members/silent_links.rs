@@ -7,7 +7,9 @@ use futures::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use super::failover::leader_of;
+use super::sessions::Stream;
 use super::*;
+use holdfast_messages::pb::holdfastpb::Reason;
 use holdfast_raft::dial::{DialFuture, Tcp, WatchedDial};
 use holdfast_state_machine::Command;
 use holdfast_state_machine::testing::put;
@@ -133,4 +135,33 @@ async fn a_bare_majority_replaces_each_silent_connection_and_the_third_member_re
     writes_and_reads(returning).await;
     assert_eq!(returning.status().raft_term, term, "its return has caused an election");
     assert!(held.valid());
+}
+
+#[tokio::test]
+async fn a_session_whose_link_breaks_waits_for_no_successor_of_a_living_leader() {
+    /// How long a member waits for a successor.
+    const WAIT: Duration = Duration::from_millis(1_500);
+    let network = Arc::new(Mutex::new(Network::default()));
+    let members = cluster_of(3, &["--election-timeout=3000"], async |setup| {
+        Network::attach(&network, setup);
+    })
+    .await;
+    let leader = leader_of(&members).await;
+    let follower = (leader + 1) % 3;
+    latest(&members[follower]).await;
+    // A busy machine may delay single rounds.
+    for _ in 0..10 {
+        let mut stream = Stream::open_as(&members[follower], "").await;
+        let began = std::time::Instant::now();
+        for connection in &network.lock().unwrap().connections {
+            if connection.ends == [follower, leader] {
+                connection.proxy.close_connections();
+            }
+        }
+        assert_eq!(stream.end().await.1, Reason::OutcomeUnknown);
+        if began.elapsed() < WAIT {
+            return;
+        }
+    }
+    panic!("each stream has waited for another leader");
 }

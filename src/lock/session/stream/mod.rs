@@ -174,7 +174,8 @@ async fn follow_leaders(
             false => forward::to_leader(node, uplink, role, &leg, downstream).boxed(),
         };
         let Err(mut status) = served.await else { return Ok(()) };
-        match reason::reason_of(&status) {
+        let reason = reason::reason_of(&status);
+        match reason {
             Some(Reason::NoLeader | Reason::OutcomeUnknown | Reason::Stopping) => {}
             // The former leader may have committed the Attach that was repeated.
             Some(Reason::Superseded) if role.term > first_term && downstream.is_beginning() => {
@@ -182,9 +183,14 @@ async fn follow_leaders(
             }
             _ => return Err(status),
         }
-        let Some(next) = Box::pin(next_leader(node, uplink, downstream, role.term)).await else {
-            return Err(status);
+        let may_be_broken = reason == Some(Reason::OutcomeUnknown) && role.leading.is_none();
+        let next = tokio::select! {
+            biased;
+            next = Box::pin(next_leader(node, uplink, downstream, role.term)) => next,
+            // Only the connection has failed, so no successor will come.
+            () = Box::pin(until_still_leading(node, role.term)), if may_be_broken => None,
         };
+        let Some(next) = next else { return Err(status) };
         let Some(is_resumed) = downstream.resume() else {
             status.metadata_mut().insert(ATTACH_HERE, MetadataValue::from_static("true"));
             return Err(status);
@@ -225,6 +231,14 @@ fn charge_user(node: Arc<Node>, mut is_known: bool) -> impl FnMut(&pb::SessionRe
         }
         // A follower may apply a new session only after its first answer.
         is_known = is_known || lease.is_some_and(|lease| node.logins.charge_user_of_session(lease));
+    }
+}
+
+/// Returns if a quorum confirms the leader of `term` after this call has begun.
+async fn until_still_leading(node: &Node, term: u64) {
+    node.reader.until_leader_responds().await;
+    if node.replica.role().term != term {
+        std::future::pending().await
     }
 }
 
