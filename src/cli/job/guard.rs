@@ -296,8 +296,8 @@ impl Guard<'_> {
         !self.system.has_leftovers(self.group) || self.spares_daemons() && has_only_daemons()
     }
 
-    /// After a signal or a loss, a daemon looks the same as a worker whose parent has just ended. Nor can a worker in a session
-    /// of its own be told from a server, and it must not run beside the next attempt.
+    /// After a signal or a loss, a daemon looks the same as a worker whose parent has just ended. A worker in a session of
+    /// its own always looks like a server, and must not run beside the next attempt.
     fn spares_daemons(&self) -> bool {
         !self.may_repeat && self.exit == Some(Exit::Fails)
     }
