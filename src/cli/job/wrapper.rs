@@ -114,9 +114,10 @@ impl Job {
         read.await.err().unwrap_or_else(|| io::Error::other("the process lock-guard has ended"))
     }
 
-    /// Runs the job with `variables` added or removed, and stops it when `state` requires that. On return no process
-    /// of the job runs, except those that outlive a successful command, and the daemons of a failed one unless a caller
-    /// `may_repeat` it.
+    /// Runs the job with `variables` added or removed, and stops it when `state` requires that.
+    ///
+    /// On return, only these processes remain: those that outlive a successful command, and the daemons of a failed one
+    /// unless `may_repeat` is set.
     pub async fn run(
         &mut self,
         variables: Vec<(String, Option<String>)>,
