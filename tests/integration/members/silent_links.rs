@@ -152,7 +152,7 @@ async fn a_session_whose_link_breaks_waits_for_no_successor_of_a_living_leader()
     // A busy machine may delay single rounds.
     for _ in 0..10 {
         let mut stream = Stream::open_as(&members[follower], "").await;
-        let began = std::time::Instant::now();
+        let began = tokio::time::Instant::now();
         for connection in &network.lock().unwrap().connections {
             if connection.ends == [follower, leader] {
                 connection.proxy.close_connections();
