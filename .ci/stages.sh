@@ -107,8 +107,8 @@ faults() {
 
 tools_of_faults=(root nftables disks faketime proxies python micromamba apt java protoc etcd latest_release)
 
-# company FOLDER SECONDS: a whole deployment under all faults. From 20 minutes on, this is the soak.
-company() { faults "$1" run --workload company --fault all --seed "$seed" --seconds "$2"; }
+# company FOLDER SECONDS ARGUMENT...: a whole deployment under all faults. With --floods, this is the soak.
+company() { faults "$1" run --workload company --fault all --seed "$seed" --seconds "${@:2}"; }
 
 stage_lint() {
     needs cc rustfmt clippy
@@ -255,7 +255,10 @@ stage_faults() {
     fi
     faults faults matrix "${chosen[@]}" --seed "$seed" --at-once 2
     [ -z "${FAULT_CELLS:-}" ] || return 0
-    ! has "the whole deployment" memory_cgroups || company company "${COMPANY_SECONDS:-$(by_tier - 120 120 3600)}"
+    local -a ending=()
+    ! in_tier search || ending=(--floods)
+    ! has "the whole deployment" memory_cgroups ||
+        company company "${COMPANY_SECONDS:-$(by_tier - 120 120 3600)}" "${ending[@]}"
     ! has "the noisy neighbours" cgroups ||
         (ulimit -n hard && "$CARGO_TARGET_DIR/quick/faults" overload --cores 0.1 --excuse-busy-machine "${neighbours[@]}")
     SEED=$seed tests/faults/run lock --excuse-busy-machine
@@ -287,6 +290,8 @@ stage_mutants() {
     build_drivers
     faults mutant-of-company matrix --cells company:low-disk --seed 1 --mutant low-follower-refuses \
         --expect-violated company:NeverNone/space
+    faults mutant-of-soak matrix --cells company:none --seed 1 --floods --mutant session-leaks \
+        --expect-violated company:growth
 }
 
 stage_fuzz() {
@@ -313,7 +318,7 @@ stage_packages() {
     if has "the soak" "${tools_of_faults[@]}" memory_cgroups; then
         build_drivers
         build_faults
-        company soak 1200 &> "$run/soak.log" &
+        company soak 1200 --floods &> "$run/soak.log" &
         soak=$!
     fi
     (renice --priority 19 --pid "$BASHPID" && has "the files of the release" arm64) &> "$run/arm64.log" &

@@ -245,6 +245,9 @@ pub struct Setup {
     /// Whether `lock` and `election` have fewer clients and locks.
     #[serde(default)]
     pub light: bool,
+    /// Whether `company` ends with rounds of floods, which show leaks.
+    #[serde(default)]
+    pub floods: bool,
     pub seconds: u64,
     pub members: usize,
     pub seed: u64,
@@ -313,6 +316,7 @@ impl Setup {
             fault,
             among: Vec::new(),
             light: false,
+            floods: false,
             seconds: 10,
             members: DEFAULT_MEMBERS,
             seed: 7,

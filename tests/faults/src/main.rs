@@ -144,6 +144,9 @@ pub struct Options {
     /// The maximum number of calls per second; `register` only.
     #[arg(long)]
     rate: Option<u32>,
+    /// End with rounds of floods on members that keep running, and look for leaks; `company` only.
+    #[arg(long)]
+    floods: bool,
     /// A deliberate defect from tests/mutants/table for the members, whose program needs the Cargo feature `mutants`.
     #[arg(long)]
     mutant: Option<String>,
@@ -206,6 +209,9 @@ fn run_cell(
         return Err("only register can be given a rate".to_owned());
     }
     let is_company = cell.workload == Workload::Company;
+    if options.floods && !is_company {
+        return Err("only company can end with floods".to_owned());
+    }
     let drawn = if is_company { company::plan::FAULTS } else { nemesis::ALL_FAULTS };
     if !among.iter().all(|it| cell.fault == Fault::All && drawn.contains(it)) {
         return Err(format!("--among needs --fault all, and takes {drawn:?}"));
@@ -233,6 +239,7 @@ fn run_cell(
         fault: cell.fault,
         among,
         light,
+        floods: options.floods,
         seconds: options.seconds,
         members: options.members,
         seed,

@@ -214,6 +214,9 @@ fn start(cell: Cell, dir: &Path, options: &Options) -> Result<Child, String> {
     if cell.plain {
         command.arg("--plain");
     }
+    if options.floods {
+        command.arg("--floods");
+    }
     if let Some(mutant) = &options.mutant {
         command.args(["--mutant", mutant]);
     }

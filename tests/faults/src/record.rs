@@ -190,6 +190,10 @@ pub enum EventKind {
     Incident {
         description: String,
     },
+    /// A round of the floods of a soak has ended.
+    Flooded {
+        evidence: Vec<String>,
+    },
     /// A promise that the fault itself checks was not kept in time.
     Broken {
         what: String,

@@ -1,5 +1,6 @@
 //! Samples each member's memory, file descriptors and disk space, and checks that a long run with
-//! compaction uses no more near its end than after its warm-up.
+//! compaction uses no more of the last two near its end than after its warm-up. Only
+//! [`crate::company::floods`] can judge memory.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -21,10 +22,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 /// How far the median of the last quarter may exceed that of the second, in addition to the slack.
 const GROWTH_PERCENT: u64 = 25;
-/// Absolute slack. Memory allows for a temporarily larger store, descriptors for one more
-/// connection each way with its streams, and disk for log segments and state files that await
-/// removal.
-const MEMORY_SLACK_BYTES: u64 = 32 << 20;
+/// Absolute slack. Descriptors allow for one more connection each way with its streams, and disk for
+/// log segments and state files that await removal.
 const DESCRIPTORS_SLACK: u64 = 64;
 const DISK_SLACK_BYTES: u64 = 128 << 20;
 
@@ -177,7 +176,7 @@ pub fn usages(samples: &[Sample], from: Instant, until: Instant) -> Vec<Usage> {
     usages
 }
 
-fn median(mut values: Vec<u64>) -> Option<u64> {
+pub fn median(mut values: Vec<u64>) -> Option<u64> {
     values.sort_unstable();
     values.get(values.len() / 2).copied()
 }
@@ -193,7 +192,6 @@ pub fn growth(usages: &[Usage], members: usize) -> Result<Vec<String>, String> {
         let usage = usages.iter().find(|u| u.member == member);
         let usage = usage.ok_or_else(|| format!("no samples of what member {member} uses"))?;
         for (quantity, trend, slack) in [
-            ("bytes of memory", usage.memory_bytes, MEMORY_SLACK_BYTES),
             ("descriptors", usage.descriptors, DESCRIPTORS_SLACK),
             ("bytes on disk", usage.disk_bytes, DISK_SLACK_BYTES),
         ] {
@@ -218,15 +216,14 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Samples of one member, every 5 s for 1,600 s. `memory_bytes` maps a second to its memory
-    /// usage.
-    fn samples(memory_bytes: impl Fn(u64) -> u64) -> Vec<Sample> {
+    /// Samples of one member, every 5 s for 1,600 s. `disk_bytes` maps a second to its disk space.
+    fn samples(disk_bytes: impl Fn(u64) -> u64) -> Vec<Sample> {
         let sample = |second| Sample {
             at: timestamp::at(second * 1_000_000),
             member: 0,
-            memory_bytes: memory_bytes(second),
+            memory_bytes: 100 * MIB,
             descriptors: 40,
-            disk_bytes: 100 * MIB,
+            disk_bytes: disk_bytes(second),
         };
         (0..320).map(|n| sample(n * 5)).collect()
     }
@@ -244,25 +241,24 @@ mod tests {
             last_quarter: Some(1400),
             peak: 1595,
         };
-        assert_eq!((usages[0].samples, usages[0].memory_bytes), (320, expected));
+        assert_eq!((usages[0].samples, usages[0].disk_bytes), (320, expected));
     }
 
     #[test]
     fn growth_within_the_tolerance_passes() {
-        // A warm-up that ends before the second quarter; a single spike; growth of 25 % plus 32
-        // MiB.
-        for memory in [
+        // A warm-up that ends before the second quarter; a single spike; growth of 25 % plus 128 MiB.
+        for disk in [
             |s: u64| if s < 300 { 10 * MIB } else { 200 * MIB },
             |s: u64| if s == 1500 { 2000 * MIB } else { 200 * MIB },
-            |s: u64| if s < 1000 { 200 * MIB } else { 282 * MIB },
+            |s: u64| if s < 1000 { 200 * MIB } else { 378 * MIB },
         ] {
-            assert_eq!(grown(&samples(memory)), Ok(vec![]));
+            assert_eq!(grown(&samples(disk)), Ok(vec![]));
         }
     }
 
     #[test]
     fn steady_growth_is_a_violation() {
-        let found = grown(&samples(|s| 100 * MIB + s * MIB / 4)).expect("enough samples");
+        let found = grown(&samples(|s| 100 * MIB + s * MIB / 2)).expect("enough samples");
         assert!(found.len() == 1 && found[0].starts_with("growth: member 0"), "{found:?}");
         let mut leaking = samples(|_| MIB);
         for (n, sample) in leaking.iter_mut().enumerate() {

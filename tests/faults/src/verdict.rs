@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cell::{Setup, Workload};
 use crate::company::entries::{Entry, Period};
-use crate::company::rules;
+use crate::company::{floods, rules};
 use crate::record::{
     Event, EventKind, Line, calls, changes, comparable, faults, millis, seen, setup,
 };
@@ -33,10 +33,8 @@ pub const VERDICT: &str = "verdict.json";
 /// for a machine that is busy with the run itself.
 const CATCH_UP_LIMIT_MS: u64 = 8000;
 
-/// Resource usage must not grow in a run of `company` that lasts at least this long. No other workload compacts.
+/// Descriptors and disk space must not grow in a run of `company` that lasts at least this long. No other workload compacts.
 pub const GROWTH_CHECK_SECONDS: u64 = 20 * 60;
-/// The allocator keeps the memory of an emptied store for 30 s. This allows for one restart in that time.
-const MEMORY_RETURN: Duration = Duration::from_secs(60);
 
 /// A run of `company` has many faults; one in this many may fail to take effect.
 const FAULTS_PER_TOLERATED_MISS: usize = 20;
@@ -372,14 +370,13 @@ impl Judge<'_> {
         let from = at(|kind| matches!(kind, EventKind::Baseline)).map(|event| event.at);
         let until = at(|kind| matches!(kind, EventKind::Finished)).map(|event| event.at);
         let (Some(from), Some(until)) = (from, until) else { return Vec::new() };
+        if self.setup.floods {
+            self.check_floods(samples);
+        }
         if self.is_company() && self.setup.seconds >= GROWTH_CHECK_SECONDS {
-            let ordinary = usages(&self.outside_full_stores(samples), from, until);
-            let mut judged = usages(samples, from, until);
-            for usage in &mut judged {
-                let memory = ordinary.get(usage.member).map(|it| it.memory_bytes);
-                usage.memory_bytes = memory.unwrap_or_default();
-            }
-            match growth(&judged, self.setup.members) {
+            // The floods are another load than the episodes before them.
+            let until = from + Duration::from_secs(self.setup.seconds);
+            match growth(&usages(samples, from, until), self.setup.members) {
                 Ok(grown) => self.violations.extend(grown),
                 Err(reason) => self.invalid.push(reason),
             }
@@ -387,17 +384,16 @@ impl Judge<'_> {
         usages(samples, from, until)
     }
 
-    /// A full store takes all memory on purpose, and the seed decides into which quarter of a run it falls.
-    fn outside_full_stores(&self, samples: &[Sample]) -> Vec<Sample> {
-        let full = Vec::from_iter(self.lines.iter().filter_map(|line| match line {
-            Line::Company(Entry::FullStore(period)) => Some(period.extended(MEMORY_RETURN)),
-            _ => None,
-        }));
-        let is_ordinary = |sample: &&Sample| {
-            let moment = Period::at(since_origin(sample.at));
-            !full.iter().any(|period| period.overlaps(moment))
-        };
-        samples.iter().filter(is_ordinary).copied().collect()
+    fn check_floods(&mut self, samples: &[Sample]) {
+        let is_end = |event: &&Event| matches!(event.kind, EventKind::Flooded { .. });
+        let ends = Vec::from_iter(self.events.iter().filter(is_end).map(|event| event.at));
+        match floods::compare(&ends, samples, self.setup.members) {
+            Ok(comparison) => {
+                self.facts.extend(comparison.facts);
+                self.violations.extend(comparison.violations);
+            }
+            Err(reason) => self.invalid.push(reason),
+        }
     }
 
     fn check_clients(&mut self) {

@@ -350,21 +350,9 @@ fn a_long_run_of_a_deployment_must_not_grow() {
     let uncompacted = setup(GROWTH_CHECK_SECONDS, Workload::Register);
     assert_eq!(verdict(&uncompacted, &growing).verdict, Verdict::Passed);
     assert_eq!(verdict(&setup(600, Workload::Company), &growing).violations, [""; 0]);
-    // A full store excuses only memory, and only in its time.
-    let mut with_full_store = good().0;
-    let (began, ended) = (Duration::from_secs(1000), Duration::from_secs(1140));
-    with_full_store.push(Line::Company(Entry::FullStore(Period { began, ended })));
-    let grown = |lines: &[Line], samples: &[Sample]| {
-        judge(lines, &long, samples).expect("it is a record").violations.len()
-    };
-    let more_memory_from = |second: u64| {
-        let mut samples = flat.clone();
-        let late = samples.iter_mut().filter(|it| it.at >= at(second * 1000));
-        late.for_each(|it| it.memory_bytes *= 10);
-        samples
-    };
-    assert_eq!(grown(&lines, &more_memory_from(1000)), 3);
-    assert_eq!(grown(&with_full_store, &more_memory_from(1000)), 0);
-    assert_eq!(grown(&with_full_store, &more_memory_from(900)), 3);
-    assert_eq!(grown(&with_full_store, &samples(|n| if n >= 100 { 400 } else { 40 })), 3);
+    // Floods that were asked for must have happened.
+    let mut unflooded = long.clone();
+    let EventKind::Setup(setup) = &mut unflooded[0].kind else { panic!("the first line") };
+    setup.floods = true;
+    assert_eq!(verdict(&unflooded, &flat).invalid.len(), level.invalid.len() + 1);
 }

@@ -82,6 +82,9 @@ impl<'a> Attachment<'a> {
         if let Some(action) = self.new_login() {
             node.logins.propose_for(caller, self.command(action)).await?;
         }
+        if mutant::is("session-leaks") {
+            std::hint::black_box(Box::leak(Box::new([1_u8; 200])));
+        }
         if mutant::is("ttl-overstated") {
             return Ok(2 * ttl_seconds);
         }

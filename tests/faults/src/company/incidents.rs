@@ -11,9 +11,9 @@ use holdfast_e2e::raw;
 use holdfast_e2e::timestamp::now;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Journal;
 use super::entries::{Blow, Entry, Hit, Period};
 use super::plan::{Incident, Target};
+use super::{Journal, floods};
 use crate::overload::Outcome;
 use crate::overload::flood::Flood;
 use crate::overload::neighbour::{DATA_KEYS, fill};
@@ -90,10 +90,7 @@ impl<'a> Incidents<'a> {
     /// The part beside the fault.
     pub async fn proceed(&mut self, Begun(incident, flood): Begun, delay: Duration) {
         if let Some(flood) = flood {
-            sleep(FLOOD_DURATION).await;
-            let tally = flood.tally();
-            let [calls, effects] = [&tally.calls, &tally.effects].map(|it| it.load(Relaxed));
-            return self.record(incident, Ok(format!("{calls} calls had {effects} effects")));
+            return self.record(incident, Ok(run_for(flood, FLOOD_DURATION).await));
         }
         sleep(delay).await;
         let evidence = match incident {
@@ -122,6 +119,29 @@ impl<'a> Incidents<'a> {
         if let Err(error) = ended {
             self.log.record(EventKind::Broken { what: format!("{failure}: {error}") });
         }
+    }
+
+    /// Plays the rounds of [`floods`] at `member`.
+    pub async fn flood_in_rounds(&self, member: usize) {
+        for round in 0..floods::ROUNDS {
+            match self.flood_round(member, round).await {
+                Ok(evidence) => self.log.record(EventKind::Flooded { evidence }),
+                Err(error) => {
+                    let what = format!("round {round} of the floods has failed: {error}");
+                    return self.log.record(EventKind::Broken { what });
+                }
+            }
+        }
+    }
+
+    async fn flood_round(&self, member: usize, round: usize) -> Outcome<Vec<String>> {
+        let mut evidence = vec![floods::pass_sessions(&self.noisy.address(member), round).await?];
+        for name in floods::NEIGHBOURS {
+            let flood = self.start_flood(name, member).await?;
+            evidence.push(format!("{name}: {}", run_for(flood, floods::TURN).await));
+        }
+        self.remove(NOISE).await?;
+        Ok(evidence)
     }
 
     fn record(&self, incident: Incident, evidence: Outcome<String>) {
@@ -258,4 +278,12 @@ impl<'a> Incidents<'a> {
             sleep(RETRY_PAUSE).await;
         }
     }
+}
+
+/// Returns the evidence of its work.
+async fn run_for(flood: Flood, duration: Duration) -> String {
+    sleep(duration).await;
+    let tally = flood.tally();
+    let [calls, effects] = [&tally.calls, &tally.effects].map(|it| it.load(Relaxed));
+    format!("{calls} calls had {effects} effects")
 }

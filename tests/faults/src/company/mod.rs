@@ -12,13 +12,14 @@
 //!
 //! Beside them, [`tenants`] use locks and records whose names never recur.
 //!
-//! A run is a series of episodes, which [`plan`] draws from the seed. It ends with a restart of all members. [`rules`]
-//! then judge the [`entries`] that the work has left outside the cluster, and compare them with what the [`auditor`] has
-//! read from it.
+//! A run is a series of episodes, which [`plan`] draws from the seed. In a soak, [`floods`] follow. It ends with a restart
+//! of all members. [`rules`] then judge the [`entries`] that the work has left outside the cluster, and compare them with what
+//! the [`auditor`] has read from it.
 
 mod auditor;
 pub mod entries;
 mod etcd;
+pub mod floods;
 mod incidents;
 pub mod plan;
 pub mod rules;
@@ -40,7 +41,6 @@ use self::tenants::Tenants;
 use crate::cell::{Fault, Setup};
 use crate::nemesis::Nemesis;
 use crate::record::{EventKind, Line};
-use crate::verdict::GROWTH_CHECK_SECONDS;
 use crate::workloads::libraries::Workers;
 
 /// It is reached long before the quota of 2 GiB.
@@ -104,12 +104,12 @@ pub async fn run(
             break;
         }
         is_serving = play(&episode, nemesis, &mut incidents).await;
-        if is_serving
-            && setup.seconds >= GROWTH_CHECK_SECONDS
-            && let Some(restart) = episode.restart()
-        {
-            is_serving = play(&restart, nemesis, &mut incidents).await;
-        }
+    }
+    if is_serving && setup.floods {
+        let all = Vec::from_iter(0..setup.members);
+        let leader = nemesis.members.leader(&all, CALM).await.ok_or("there is no leader")?;
+        // A follower also keeps the leader busy.
+        incidents.flood_in_rounds((leader + 1) % setup.members).await;
     }
     if is_serving {
         nemesis.strike(Fault::RestartAll, Duration::ZERO).await;

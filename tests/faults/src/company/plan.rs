@@ -123,22 +123,6 @@ pub fn draws_upgrade(seed: u64) -> bool {
     seed.is_multiple_of(UPGRADE_EVERY)
 }
 
-impl Episode {
-    /// The rolling restart that must follow this episode in a soak.
-    ///
-    /// The flood `sessions` keeps tens of thousands of places at once. The rows of history that are written meanwhile then
-    /// keep up to 85 MiB of nearly empty pages of the allocator. That memory is reused and does not grow, but the rule
-    /// `growth` cannot tell it from a leak. What the flood leaves in the state survives the restart, and still counts.
-    pub fn restart(&self) -> Option<Episode> {
-        matches!(self.incident, Incident::Flood("sessions", _)).then_some(Episode {
-            fault: Some(Fault::Restart),
-            duration: Duration::ZERO,
-            incident: Incident::None,
-            delay: Duration::ZERO,
-        })
-    }
-}
-
 impl Target {
     pub fn team(self) -> &'static str {
         self.0
@@ -301,7 +285,7 @@ mod tests {
     #[test]
     fn each_flood_is_a_neighbour_without_privileges() {
         let neighbours = crate::overload::table::read().unwrap();
-        for flood in FLOODS {
+        for flood in FLOODS.iter().chain(&crate::company::floods::NEIGHBOURS) {
             assert!(neighbours.iter().any(|it| it.name == *flood && it.user == "noisy"), "{flood}");
         }
     }
