@@ -114,6 +114,26 @@ test("no call waits 3 s for a member that is silent, and only the first waits at
   }
 });
 
+test("a member that is cut off is not tried again before those that have once stalled", async () => {
+  // It ends the session's stream when it notices, and answers nothing else that needs a quorum.
+  for (let noticedMs = 0; noticedMs <= 2_000; noticedMs += 100) {
+    const world = await World.connected();
+    const { clock, service } = world;
+    while (world.stream.member !== "c") {
+      world.silent.add(world.stream.member);
+      await world.during(2_000, service.get("k"));
+      world.silent.clear();
+    }
+    const { hold } = await world.hold();
+    world.script = ({ member, verb }) =>
+      member === "c" && verb !== "question" ? silence() : undefined;
+    const { stream } = world;
+    clock.at(clock.now() + noticedMs, () => stream.write({ error: NO_LEADER.body }));
+    const work = service.put("k", "").then(() => service.release(hold));
+    assert.ok(await world.during(2_000, work));
+  }
+});
+
 test("behind a proxy, a call that has met a silent member gets a copy", async () => {
   const world = await World.connected({ endpoints: "proxy" });
   world.script = ({ verb }) =>

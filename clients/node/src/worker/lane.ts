@@ -224,12 +224,11 @@ export class Lane {
     const { clock, stalls } = this.#network;
     this.#present = undefined;
     this.#dispose(link, !isSilent);
-    this.#toBack(link.endpoint);
     // Later failures keep the order, so that an avoided member gets its turn.
     const avoided = this.failure
       ? []
       : this.#turns.filter((it) => stalls.isAvoided(it, clock.now()));
-    for (const endpoint of avoided) this.#toBack(endpoint);
+    for (const endpoint of [...avoided, link.endpoint]) this.#toBack(endpoint);
     this.#fail(link.endpoint, failure);
   }
 

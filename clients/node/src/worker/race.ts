@@ -127,10 +127,12 @@ export class Race {
     const { clock, settings } = this.network;
     const { checker, probe } = this.caller;
     this.#newest = link;
-    for (let patienceMs = CHECK_MS; isDirect(settings.endpoints); patienceMs *= 2) {
+    for (let patienceMs = CHECK_MS; isDirect(settings.endpoints); ) {
       await pauseUntil(clock, clock.now() + patienceMs, stop);
       if (stop.aborted || this.#newest !== link) return;
-      const refuge = this.host.hasCallers() && (await checker.examine(link, stop, { probe }));
+      if (!this.host.hasCallers()) continue;
+      const refuge = await checker.examine(link, stop, { probe });
+      patienceMs *= 2;
       if (!refuge) continue;
       this.lane.tryNext(refuge);
       checker.noteStall(link, refuge);
