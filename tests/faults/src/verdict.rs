@@ -17,7 +17,7 @@ use holdfast_rules::{Call, History, Outcome, Summary, Violation, WallClock};
 use serde::{Deserialize, Serialize};
 
 use crate::cell::{Setup, Workload};
-use crate::company::entries::{Entry, Period};
+use crate::company::entries::Period;
 use crate::company::{floods, rules};
 use crate::record::{
     Event, EventKind, Line, calls, changes, comparable, faults, millis, seen, setup,
