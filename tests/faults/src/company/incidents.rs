@@ -135,7 +135,7 @@ impl<'a> Incidents<'a> {
     }
 
     async fn flood_round(&self, member: usize, round: usize) -> Outcome<Vec<String>> {
-        let mut evidence = vec![floods::pass_sessions(&self.noisy.address(member), round).await?];
+        let mut evidence = vec![floods::pass_sessions(self.noisy.address(member), round).await?];
         for name in floods::NEIGHBOURS {
             let flood = self.start_flood(name, member).await?;
             evidence.push(format!("{name}: {}", run_for(flood, floods::TURN).await));
